@@ -124,9 +124,9 @@ class Loop(Protocol):
         """
 
     def copy_to_memory(self) -> None:
-        """Begin a memory checkpoint of the committed step, unless the last one is busy. Collective.
+        """Take a checkpoint of the newest step, unless the last one is busy. Collective.
 
-        Call this before the framework writes a checkpoint of its own. The job prefers its memory,
+        Call this before an evaluation, and before the framework saves. The job prefers its memory,
         so a fault could otherwise repeat more steps than a restart of the framework.
         """
 
@@ -192,8 +192,8 @@ class Loop(Protocol):
         """See `Job.commit`.
 
         Args:
-            is_needed: False lets a job with sparse commits only count the step. Pass it on all
-                ranks if no section follows, and if the training ends only with `end_epoch`.
+            is_needed: take a checkpoint of this step. Pass False on all ranks, unless long work
+                follows, or the training ends after this step without `end_epoch`.
         """
 
     def check_finite(self) -> None:

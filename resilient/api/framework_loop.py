@@ -59,7 +59,6 @@ class FrameworkLoop:
         self.has_mesh = call.context.has_own_mesh
         self.is_rehearsal = call.is_dry_run
         self._call, self._steps, self._objects = call, call.steps, objects
-        self._memory = call.context.protected.memory
         self._changes = call.context.protected.changes
         self._replay = call.context.protected.replay
 
@@ -143,7 +142,7 @@ class FrameworkLoop:
             say(f"continuing from the framework's own checkpoint of step {step}")
 
     def copy_to_memory(self) -> None:
-        self._memory.checkpoint_if_ready()
+        self._steps.take_checkpoint()
 
     def protect(self, objects: dict[str, Any]) -> None:
         for name in objects.keys() & self._objects.keys():
@@ -183,13 +182,13 @@ class FrameworkLoop:
         self._replay.rewind_small_state()
 
     def commit(self, *, is_needed: bool = True) -> None:
-        self._call.commit(may_count=not is_needed)
+        self._call.commit(is_needed=is_needed)
 
     def check_finite(self) -> None:
         self._steps.check_state()
 
     def verify(self) -> None:
-        self._call.monitors.prepare_save()
+        self._steps.prepare_save()
 
     def begin_section(self, name: str, *, may_write: bool = True) -> Section:
         return self._steps.sections.begin(name, may_write=may_write)

@@ -32,7 +32,7 @@ from resilient.core.data.kinds import (
 from resilient.core.loop.between_steps.call_sites import site_of
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.protect import protect
-from resilient.core.loop.sections import Task
+from resilient.core.loop.tasks import Task
 from resilient.core.setup.build import name_of
 from resilient.errors import ConfigError
 
@@ -446,18 +446,16 @@ class Job:
         suspicions.handled.update(names)
 
     def commit(self) -> None:
-        """Commit the step that a protected optimizer has made.
+        """End the step that a protected optimizer has made.
 
         Call this method at the end of each step, in a loop that draws its own batches. If no
         optimizer is protected, each call counts as one step.
         """
-        steps, site = self._call.steps, site_of(sys._getframe(1))
-        steps.notice_early_commit()
-        self._call.commit(has_tail=steps.body.has_tail(site))
-        steps.body.note_commit(steps.step, site)
+        self._call.steps.notice_early_commit()
+        self._call.commit(site_of(sys._getframe(1)))
 
     def skip(self) -> None:
-        """Skip a batch: commit the step in progress without an optimizer step.
+        """Skip a batch: end the step in progress without an optimizer step.
 
         A loop over a protected loader can simply `continue` instead, and then `step` does not count
         the batch. All ranks must skip the same batches, so decide by a value that is equal on all
@@ -466,7 +464,7 @@ class Job:
         Raises:
             ConfigError: `protect` was not called, or the optimizer has already made the step.
         """
-        self._call.skip(has_tail=self._call.steps.body.has_tail(site_of(sys._getframe(1))))
+        self._call.skip(site_of(sys._getframe(1)))
 
     def roll_back(self, num_steps: int, skip: range | None = None) -> None:
         """Roll back the last steps and skip their batches, for example after a loss spike.
@@ -544,7 +542,7 @@ class Job:
         """Mark work between two steps, such as an evaluation that uses collectives.
 
         Use it on every rank, as `with job.section("evaluation"):` after the optimizer step. The
-        section first commits this step. Its changes to protected objects take effect when every
+        section first counts this step. Its changes to protected objects take effect when every
         rank has completed the section, so the ranks wait for each other at its end. Its random
         numbers do not change those of the training.
 
@@ -566,7 +564,7 @@ class Job:
         name: str = "",
         timeout_s: float | None = None,
     ) -> None:
-        """Call a function on every rank after each `num_steps` committed steps.
+        """Call a function on every rank after each `num_steps` steps.
 
         Call this method before `protect`. If a fault or a stop interrupts the function, it runs
         again. So the function must be able to write its files twice. Its changes to protected
@@ -602,14 +600,14 @@ class Job:
     def stop(self) -> None:
         """Stop the whole job after the step in progress, for example at a time limit of the script.
 
-        The call returns, and the job stops when this step is committed. The last step of an epoch
-        includes the code after the batches. One rank is enough, but a job with sparse commits then
-        makes a few more steps. With `--checkpoint-dir`, the step is written to disk. The exit code
+        The call returns, and the job stops when this step has ended. The last step of an epoch
+        includes the code after the batches. One rank is enough, but the job may then make a few
+        more steps. With `--checkpoint-dir`, the step is written to disk. The exit code
         is 75, and the next start continues from there. This also holds if the script leaves its
         loop directly after the call. If it goes on, and the train function returns after this
         step, the training is finished, and the exit code is 0.
         """
-        self._call.stopping.stop()
+        self._call.stopping.stop(site_of(sys._getframe(1)))
 
 
 def loop_of(call: TrainCall) -> Loop:

@@ -447,7 +447,7 @@ class HuggingFaceAdapter(TrainerCallback):
         if job.is_step_made:
             self._state.last = grad_norm, learning_rate
             is_last = control.should_training_stop or control.should_epoch_stop
-            job.commit(is_needed=has_section or is_last)
+            job.commit(is_needed=control.should_evaluate or control.should_save or is_last)
         grad_norm, learning_rate = self._state.last
         is_epoch_end = job.is_after_batches
         if control.should_save or control.should_training_stop:

@@ -506,7 +506,7 @@ class TitanTraining:
         norm = below()
         if (ema := self._engine.optim.ema) is not None:
             ema._maybe_wait_pending()  # offloaded averages may still be on their way to the host
-        self._loop.commit()
+        self._loop.commit(is_needed=self._loop.step + 1 >= self._trainer.config.training.steps)
         return norm
 
     def _save(self, below: Any, step: int, last_step: bool = False) -> Any:
@@ -515,7 +515,6 @@ class TitanTraining:
         if not saver._should_save(step, last_step):
             return False
         self._loop.verify()
-        self._loop.copy_to_memory()
         with self._section("the checkpoint of torchtitan"):
             if dist.get_rank() == 0:
                 # A repeated step writes its checkpoint again. Until that has ended, torchtitan must
@@ -533,6 +532,7 @@ class TitanTraining:
 
     @contextmanager
     def _section(self, name: str) -> Iterator[None]:
+        self._loop.copy_to_memory()
         section = self._loop.begin_section(name, may_write=False)
         try:
             yield

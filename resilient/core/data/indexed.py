@@ -753,7 +753,8 @@ class Indexed:
     ) -> tuple[Any, WorkerRandom | None]:
         """Return a microbatch, and the random state of the data workers after it."""
         is_noted = current.trains and (workers is not None or not self._is_busy())
-        is_noted &= self.looks_for_sharing or self._hooks.expects_commit  # else an older one serves
+        # For a step without a checkpoint, an older note serves.
+        is_noted &= self.looks_for_sharing or self._hooks.expects_checkpoint
         newest = self._before(current.epoch, request, workers) if is_noted else None
         try:
             data, workers = self._get(request, current.requests, workers)

@@ -231,8 +231,8 @@ class Hooks(Protocol):
         """Whether the script runs the code after the batches of an epoch."""
 
     @property
-    def expects_commit(self) -> bool:
-        """False if the step in progress will probably be only counted; see loop/sparse.py."""
+    def expects_checkpoint(self) -> bool:
+        """False if the step in progress will probably get no checkpoint."""
 
     @property
     def has_peers(self) -> bool:

@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core import on_demand
 from resilient.core.protocol.page import Page
@@ -112,9 +111,6 @@ CHECK_EVERY_S = 0.005
 _VERDICT_WAIT_S = 10.0
 """How long an abort by the script waits for the verdict about the collectives of its group."""
 
-unconfirmed: set[StorageWeakRef] = set()
-"""The storages on the device that these methods were given since the last vote. Neither the
-version counters of the tensors nor, for single messages, the counters of NCCL show this."""
 _connects_at_once = False
 _left_alone: set[str] = set()
 
@@ -232,7 +228,8 @@ class Coverage:
     Attributes:
         verdict: that of this vote, unless it was known to be good.
         is_spoiled: the script or torch has aborted an operation that no vote has confirmed.
-        noted_groups: the ids of the groups that have added to `unconfirmed` since this vote.
+        noted_groups: the ids of the groups with an operation since this vote that the counters of
+            NCCL may not show, such as a single message.
     """
 
     def __init__(self) -> None:
@@ -244,18 +241,16 @@ class Coverage:
         self.is_spoiled = False
         self.noted_groups: set[int] = set()
         self._counts: dict[str, int] = {}
-        self._doubted: Verdict | None = None
         self._watched: list[Any] | None = None  # a step can have hundreds of waits
 
     def extend(self, verdict: Verdict | None) -> None:
         """Note that this verdict decides about all operations so far."""
         self.verdict, self._counts, self._watched = verdict, _counts_by_group(), None
         self.noted_groups.clear()
-        unconfirmed.clear()
 
     def has_all(self) -> bool:
         """Return whether this rank has started no operation since the vote."""
-        return not unconfirmed and _counts_by_group() == self._counts
+        return not self.noted_groups and _counts_by_group() == self._counts
 
     def spoil(self) -> None:
         """Make each verdict of this generation bad whose vote the device has not cast yet."""
@@ -275,17 +270,6 @@ class Coverage:
                 backend for backend in communicators() if isinstance(backend, OLD_BACKENDS)
             ]
         return any(int(backend.get_error()) for backend in self._watched)
-
-    def note_failed_wait(self, verdict: Verdict | None) -> None:
-        """Note that a wait of torch may have aborted a communicator while this verdict was open."""
-        if aborts.alive:  # otherwise the votes were spoiled in time
-            self._doubted = verdict
-        self.spoil()
-
-    def has_missed_abort(self) -> bool:
-        """Return True once if such a verdict is good. Its vote may have followed the abort."""
-        verdict, self._doubted = self._doubted, None
-        return verdict is not None and verdict.wait()
 
     def confirms(self, group: Any) -> bool:
         """Return whether a good verdict has followed all operations of the group. This may wait."""

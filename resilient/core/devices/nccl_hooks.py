@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core import on_demand
 from resilient.core.devices import libnccl
@@ -31,7 +30,6 @@ from resilient.core.devices.nccl import (
     native_aborts,
     num_started,
     set_up,
-    unconfirmed,
 )
 from resilient.core.patches import patch
 from resilient.core.private_names import require
@@ -66,7 +64,7 @@ _num_noted = 0
 
 
 def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> None:
-    """Let an abort end each wait for a new communicator, and fill `unconfirmed`.
+    """Let an abort end each wait for a new communicator, and show the votes each operation.
 
     Call this once in a process. It also applies to the groups that the script creates.
 
@@ -113,11 +111,10 @@ def _guarding_votes(below: Callable[..., bool]) -> Callable[..., bool]:
     def guarded_wait(work: Any, *args: Any, **kwargs: Any) -> bool:
         if (verdict := coverage.open_verdict()) and (args or kwargs or coverage.has_failure()):
             verdict.wait()
-            verdict = None
         try:
             return below(work, *args, **kwargs)
         except dist.DistBackendError:
-            coverage.note_failed_wait(verdict)
+            coverage.spoil()
             for backend in communicators():
                 if isinstance(backend, OLD_BACKENDS):  # nothing shows which of them was freed
                     aborts.release(backend)
@@ -192,7 +189,6 @@ def _note(group: Any, value: Any) -> None:
         for item in value:
             _note(group, item)
     elif isinstance(value, torch.Tensor) and not value.is_cpu and not value.is_sparse:
-        unconfirmed.add(StorageWeakRef(value.untyped_storage()))
         _num_noted += 1
         coverage.noted_groups.add(id(group))
 

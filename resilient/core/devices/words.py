@@ -52,45 +52,22 @@ class DeviceWords:
         nccl.aborts.use_alive(self._alive.numpy())
         if nccl.coverage.is_spoiled:
             nccl.aborts.spoil_votes()
-        self._sent: tuple[Word, Tensor] | None = None  # with its sum, until a verdict includes it
         self._all_streams = torch.cuda.Event()
         self._all_streams.record(torch.cuda.current_stream(device))  # this creates the event
 
-    def add_up(self, word: Word, previous: Verdict | None, copy: Tensor | None = None) -> Verdict:
-        """Vote behind the work of all streams. The current stream waits for the verdict.
+    def add_up(self, word: Word, copy: Tensor) -> Verdict:
+        """Vote behind the work of all streams, because another rank may need a collective on any
+        of them. The word is 0 if an abort has begun by the time that the device gets here.
 
         Args:
-            previous: the verdict before, unless it is known to be good.
             copy: pinned memory that has the sum when the host knows the verdict.
         """
-        self._follow_all_streams()
-        total = self._queue(word, previous)
-        if self._sent is not None:
-            total.mul_(Word.is_right(*self._sent))
-            self._sent = None
+        streams.follow_all_streams(self._all_streams, self._device)
+        total = self._alive.to(self._device, non_blocking=True).mul_(word.own)
         dist.all_reduce(total)
-        if copy is not None:
-            copy.copy_(total, non_blocking=True)
+        copy.copy_(total, non_blocking=True)
         return Verdict(word.is_right(total).long())
-
-    def send(self, word: Word, previous: Verdict | None) -> None:
-        """Vote only for the sake of other ranks. No stream of this rank waits for them.
-
-        The next vote checks the sum, because the word may have met a collective of the script.
-        """
-        total = self._queue(word, previous)
-        dist.all_reduce(total, async_op=True)
-        self._sent = word, total
 
     def may_give_token(self) -> bool:
         """Return whether a vote of the host gets the token of this rank. The device is idle."""
-        return bool(self._alive) and (self._sent is None or bool(Word.is_right(*self._sent)))
-
-    def _queue(self, word: Word, previous: Verdict | None) -> Tensor:
-        """Return the word, or 0 if an abort has begun by the time that the device gets here."""
-        own = self._alive.to(self._device, non_blocking=True).mul_(word.own)
-        return own if previous is None else own.mul_(previous.on_device)
-
-    def _follow_all_streams(self) -> None:
-        """Wait for all queued work: another rank may need a collective on any of our streams."""
-        streams.follow_all_streams(self._all_streams, self._device)
+        return bool(self._alive)

@@ -1,8 +1,8 @@
 """The calls from a loader to the steps, for example when the script requests the next batch.
 
 Each loader has its own `BatchHooks`. If the script has passed the loader to `job.protect`, each
-request for a batch commits the last step. Otherwise the batches are for an evaluation, and commit
-nothing, unless new_loaders.py adopts them. `data.interfaces.Hooks` describes the calls.
+request for a batch ends the last step. Otherwise the batches are for an evaluation, and end no
+step, unless new_loaders.py adopts them. `data.interfaces.Hooks` describes the calls.
 """
 
 import sys
@@ -60,14 +60,12 @@ class LoaderLinks:
 
     Attributes:
         at_first_request: is called when the script requests its first protected batch.
-        prepare_save: lets the extensions check the state.
         handled: the arguments of `job.mark_handled`.
         inputs: an extension may set it for the step in progress.
     """
 
     extensions: CallExtensions
     at_first_request: Callable[[], None]
-    prepare_save: Callable[[], None]
     first_passes: FirstPasses
     handled: Collection[str]
     inputs: StepInputs | None = None
@@ -147,8 +145,8 @@ class BatchHooks:
         return self._steps.step
 
     @property
-    def expects_commit(self) -> bool:
-        return self._steps.sparse.expects_commit()
+    def expects_checkpoint(self) -> bool:
+        return self._steps.checkpoints.is_expected()
 
     @property
     def has_peers(self) -> bool:
@@ -296,11 +294,11 @@ class BatchHooks:
 
     def end_look(self) -> None:
         """Take back a batch at which the script has only looked, because another pass begins."""
-        if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
+        if self._take_back() and not (self.loader.num_done and self._steps.has_stepped):
             self._epochs.has_only_looked(self._place)
 
     def ask_to_look(self) -> None:
-        self._steps.check_in_evaluation()
+        self._steps.check()
         self._epochs.check_untrained()
         if self._steps.num_updates != self._num_updates:
             raise ConfigError(READ_TWICE)
@@ -375,7 +373,7 @@ class BatchHooks:
     def _prepare_save(self) -> None:
         """Verify the state after the last batch, because scripts often save the model there."""
         self._steps.check()
-        self._links.prepare_save()
+        self._steps.prepare_save()
 
     # ------------------------------------------------------------ uneven inputs
 
@@ -393,8 +391,8 @@ class BatchHooks:
 
     def meet_joining(self, *, has_ended: bool) -> bool:
         # A rank in `join()` casts no vote. So the later optimizer steps of the others cannot be
-        # committed one by one, and belong to the code after the batches, which a recovery repeats.
-        self._steps.check_in_evaluation()
+        # counted one by one, and belong to the code after the batches, which a recovery repeats.
+        self._steps.check()
         with self._steps.clock.waiting():
             self.has_tail = bool(reduce_words([has_ended], maxima, None)[0])
         if self.has_tail:
@@ -412,7 +410,7 @@ class BatchHooks:
         steps = self._steps
         if not self.protected or self._stays_tentative():
             steps.begin_call()
-            steps.check_in_evaluation()
+            steps.check()
             self._check_unprotected()
             return True
         if self.passes.is_beside:
@@ -421,7 +419,7 @@ class BatchHooks:
         self.has_tail &= steps.is_after_batches
         if not steps.strategy.ends_with_update:
             steps.strategy.before_request(is_at_end=self.loader.is_at_end)
-        steps.end_step(may_count=True)
+        steps.end_step()
         if self in steps.pending and steps.is_after_batches:
             raise ConfigError(
                 "the script reads a protected loader after another one has ended. An epoch ends "
@@ -436,12 +434,12 @@ class BatchHooks:
         return not self._epochs.has_made(steps.step)
 
     def _ask_beside(self) -> None:
-        """Commit the last step only if the `for` statement asks this loader before its leader."""
+        """End the last step only if the `for` statement asks this loader before its leader."""
         steps = self._steps
         if self.passes.has_leader and not self.passes.is_at_head:
-            steps.check_in_evaluation()
+            steps.check()
         elif not steps.pending or steps.is_made:
-            steps.end_step(may_count=True)
+            steps.end_step()
             self._links.at_first_request()
             steps.go_on()
 
@@ -504,9 +502,9 @@ class BatchHooks:
 
     def announce_step(self, *, is_last: bool, num_left: int | None = None) -> None:
         """Let the step in progress own the newest batch. The arguments are those of the batch."""
-        is_last = is_last or self._epochs.has_made(self._steps.step + 1)
-        ends_epoch = is_last and self.loader in self._epochs.all_loaders
-        self._steps.begin_step(self, ends_epoch=ends_epoch, num_left=num_left)
+        max_steps = self._epochs.steps_left(self._steps.step + 1)
+        ends_epoch = (is_last or max_steps <= 0) and self.loader in self._epochs.all_loaders
+        self._steps.begin_step(self, ends_epoch=ends_epoch, num_left=num_left, max_steps=max_steps)
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         if self.passes.is_beside:
@@ -542,10 +540,7 @@ class BatchHooks:
             self._steps.clock.add_data(began_ns, num_samples)
 
     def check_interrupted(self) -> None:
-        if self.protected:
-            self._steps.check()
-        else:
-            self._steps.check_in_evaluation()
+        self._steps.check()
 
     def progress(self) -> None:
         self._page.progress()

@@ -9,6 +9,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -24,14 +25,15 @@ from resilient.core.data.base import BaseLoader
 from resilient.core.devices.device import is_capturing
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.gradients.local import GradientObservers
-from resilient.core.loop import epochs, sections
-from resilient.core.loop.between_steps.monitors import Monitors
+from resilient.core.loop import epochs
+from resilient.core.loop.between_steps.call_sites import CallSite
 from resilient.core.loop.between_steps.stopping import Stopping
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.extension import CallExtensions, Objects
 from resilient.core.loop.loaders import Loaders
 from resilient.core.loop.optimizer_hooks import OptimizerHooks
 from resilient.core.loop.steps import Steps
+from resilient.core.loop.tasks import Task
 from resilient.core.protocol.model import ResumeKind
 from resilient.core.setup import first_call, first_weights
 from resilient.core.setup.build import modules_in
@@ -41,7 +43,7 @@ from resilient.core.state.manifest import Mesh
 from resilient.core.state.small_state.rng import seed_rank
 from resilient.core.torch_private import ddp
 from resilient.core.torch_private.process_groups import backend_of, join_axes, split_axis
-from resilient.errors import ConfigError
+from resilient.errors import ConfigError, Interrupted
 
 if TYPE_CHECKING:
     from resilient.core.loop import choices
@@ -72,7 +74,6 @@ class TrainCall:
         self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
     ) -> None:
         self.context, self.generation_context, self.device = context, generation_context, device
-        self._memory = context.protected.memory
         self._result = context.protected.result
         self._live = context.protected.live
         self._fields = context.protected.fields
@@ -84,9 +85,7 @@ class TrainCall:
         self.steps = steps = Steps(context, generation_context, device, self.extensions)
         steps.strategy = OptimizerHooks(steps, context, generation_context, device)
         self.epochs = epochs.Epochs(context, generation_context, steps, self.extensions)
-        self.monitors = Monitors(context, generation_context, steps)
         self.stopping = Stopping(context, generation_context, steps, self.epochs, self.extensions)
-        steps.sparse.wishes.append(self.stopping.is_wanted)
         self.local_gradients = GradientObservers(
             lambda: not steps.is_in_section and not is_capturing(device)
         )
@@ -111,7 +110,6 @@ class TrainCall:
             steps,
             self.epochs,
             self.extensions,
-            prepare_save=self.monitors.prepare_save,
             handled=self.handled_names,
         )
         self.place = CallPlace(
@@ -242,7 +240,7 @@ class TrainCall:
         self.begin_building()
         return self.loaders.create(kind, self.saved_objects, *arguments, **options)
 
-    def add_task(self, task: sections.Task) -> None:
+    def add_task(self, task: Task) -> None:
         """See `Job.every`."""
         self.steps.check()
         if self.steps.is_protected:
@@ -283,17 +281,34 @@ class TrainCall:
         self.local_gradients.modules = {
             name: value for name, value in objects.items() if isinstance(value, nn.Module)
         }
-        self._memory.begin_training()
-        self.steps.begin(step, [*self.extensions, self.monitors, self.stopping, self.epochs])
+        if (checkpoints := self.context.protected.memory_checkpoints) is not None:
+            checkpoints.begin_training()
+        self.steps.begin(step, [*self.extensions, self.stopping, self.epochs])
 
     # ------------------------------------------------------------ in the loop
 
-    def commit(self, *, has_tail: bool = False, may_count: bool = False) -> None:
-        always = self.steps.is_protected and not self.steps.optimizers
-        self.steps.end_step(always=always, has_tail=has_tail, may_count=may_count)
-        self.steps.go_on()
+    def commit(self, site: CallSite = (), *, is_needed: bool = False) -> None:
+        """End a step. A framework passes no site, because its adapter knows what follows."""
+        steps = self.steps
+        always = steps.is_protected and not steps.optimizers
+        steps.end_step(always=always, goes_on=steps.body.goes_on_after(site))
+        if is_needed:
+            steps.take_checkpoint()
+        steps.go_on()
+        self._note_commit(site)
 
-    def skip(self, *, has_tail: bool = False) -> None:
+    def _note_commit(self, site: CallSite) -> None:
+        steps = self.steps
+        steps.body.note_commit(steps.step, site)
+        if site and not steps.has_loaders and self.context.protected.stores_checkpoints:
+            steps.body.call_at_end(site, self._end_loop)
+
+    def _end_loop(self) -> None:
+        with suppress(Interrupted, ConfigError, RuntimeError):  # the next call raises it again
+            for extension in self.extensions:
+                extension.end_loop(is_sure=False)
+
+    def skip(self, site: CallSite = ()) -> None:
         self.steps.begin_call()
         if not self.steps.is_protected:
             raise ConfigError("job.skip() comes after job.protect()")
@@ -301,45 +316,45 @@ class TrainCall:
         if self._live.stepped:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
         self.epochs.new_loaders.adopt()
-        self.steps.end_step(always=True, has_tail=has_tail)
+        self.steps.end_step(always=True, goes_on=self.steps.body.goes_on_after(site))
         if not self.loaders.protected:  # `commit` may not follow
             self.steps.go_on()
+            self._note_commit(site)
 
     def log(self, values: dict[str, Any]) -> None:
         self.steps.check()
         repeated = self.epochs.repeated_step  # a repeated line takes the place of the first one
         step = self.steps.step if repeated is None else repeated
-        self.steps.lines.add(step, values, self.context.protected.verdict)
+        self.steps.lines.add(step, values, self.steps.votes.verdict)
         self.steps.lines.write(waits=self.steps.sections.is_running)  # it may not run again
 
     # ------------------------------------------------------------ the end
 
     def finish(self) -> None:
-        """Commit the last step after the train function has returned, and wait for the device.
+        """Take the last checkpoint after the train function has returned, and wait for the device.
 
         The training is finished, unless the function has returned because of a stop.
         """
         steps, protected = self.steps, self.context.protected
         is_stopped = self.stopping.may_return_for_stop()
-        steps.settle()
+        steps.votes.settle()
         self._result.is_returning = True
         for extension in self.extensions:
             extension.begin_return(is_stopped=is_stopped)
         self.epochs.finish(is_stopped=is_stopped)
-        steps.end_step()
+        steps.end_training()
         for extension in self.extensions:
             extension.end_return(is_stopped=is_stopped)
-        self.monitors.name_changes()
-        steps.votes.confirm()  # the last checkpoint has the changes after the last step
+        steps.checkpoints.name_changes()
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)
         steps.lines.write(waits=True)
-        if steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
+        if steps.has_stepped or not self.epochs.has_returned:  # else the code ran twice
             self._result.end_function()
         for extension in reversed(self.extensions):
             extension.finish()
         if is_stopped or self.context.client.deferred_exit is not None:
-            self.stopping.stop_if_due()
+            steps.checkpoints.stop_if_due()
         steps.check()
         protected.publish_all_steps()  # the leader decides about this result
 

@@ -31,9 +31,7 @@ class AgentConnection(Protocol):
     """The methods of `AgentClient` that a `Job` uses. `NoAgent` has them, too.
 
     Attributes:
-        has_stop_notice, deferred_exit, paused_generation, pauses_after_commit, is_interruptible:
-            see `AgentClient`.
-        is_unfit, has_time: see `wire.Pause`.
+        has_stop_notice, deferred_exit, paused_generation, is_interruptible: see `AgentClient`.
     """
 
     page: Page
@@ -41,10 +39,7 @@ class AgentConnection(Protocol):
     got_sigterm: bool
     deferred_exit: SystemExit | None
     paused_generation: int
-    is_unfit: bool
-    has_time: bool
     has_agent: bool
-    pauses_after_commit: bool
     is_interruptible: bool
 
     @property
@@ -69,7 +64,7 @@ class NoAgent:
         self.has_handled_signal = self.got_sigterm = False
         self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1
-        self.has_agent = self.is_unfit = self.has_time = self.pauses_after_commit = False
+        self.has_agent = False
 
     def send(self, message: wire.Message) -> None:
         pass
@@ -107,7 +102,7 @@ class ProcessContext:
         client: the connection to the agent.
         protected: the training state.
         settings: the options of `resilient-run`. The defaults apply without an agent.
-        step: number of committed steps in this state.
+        step: the number of steps that have ended in this state.
         first_world_size: number of ranks (with a mesh: of replicas) with which this start of the
             job began. The default size of the global batch follows from it.
         first_call: the values of the first call of the train function, also in an earlier start.

@@ -9,7 +9,7 @@ the first time, so the saves of this code are skipped, and replace no file.
 
 An epoch ends when the script asks for the next one. The last epoch of a loop ends with the next
 loop over `job.epochs`, or when the train function returns. So a fault in the code after the loop
-repeats the last batch, too. steps.py explains how the end of an epoch is committed.
+repeats the last batch, too. steps.py explains how an epoch ends.
 
 An epoch is *cut short* if `max_steps` ends it, or if the script leaves both loops before the last
 batch and returns. Such an epoch does not count as ended, so a later job skips none of its batches.
@@ -24,6 +24,7 @@ import ast
 import dis
 import inspect
 import linecache
+import math
 import operator
 import sys
 from collections.abc import Callable, Iterator
@@ -213,7 +214,11 @@ class Epochs(Replicated, StepHooks):
 
     def has_made(self, num_steps: int) -> bool:
         """Return whether the current loop over the epochs ends after this number of steps."""
-        return self._max_steps is not None and num_steps >= self._max_steps
+        return self.steps_left(num_steps) <= 0
+
+    def steps_left(self, num_steps: float) -> float:
+        """Return the most steps that the current loop makes after this number of them."""
+        return math.inf if self._max_steps is None else self._max_steps - num_steps
 
     @property
     def _is_cut_short(self) -> bool:
@@ -264,7 +269,7 @@ class Epochs(Replicated, StepHooks):
         self.close()
         self._changes.keep_settings()
         self._fields.set_anchor(f"loop {self._loop}")
-        if self._loop <= self._restored_loop and not self._steps.has_committed:
+        if self._loop <= self._restored_loop and not self._steps.has_stepped:
             is_last = self._loop == self._restored_loop and not (self.has_returned or stays_ended)
             is_within = self._is_within_batches and self._rank_state.epoch_start is not None
             self._rewind(is_early=is_last and is_within and self._continues(num_epochs, max_steps))
@@ -424,11 +429,8 @@ class Epochs(Replicated, StepHooks):
         if self.passes.members and (optimizer is not None or not self._steps.optimizers):
             self.passes.before_optimizer()
 
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         self.check_untrained()
-
-    def needs_commit(self, step: int) -> bool:
-        return self.has_made(step + 1)  # a copy of it precedes the code after the batches
 
     def _skip_saves(self) -> None:
         """Keep the code that runs again from saving the newer model, until `close`."""
@@ -508,7 +510,7 @@ class Epochs(Replicated, StepHooks):
             drawn = start.generators.without(self._context.random_state.read())
             start = replace(start, generators=drawn, rates=self._changes.read_rates(start))
             self._rank_state.epoch_start = start
-        elif not self._steps.has_committed:  # the restored state has the changes of this code
+        elif not self._steps.has_stepped:  # the restored state has the changes of this code
             # Another rate is a new setting, unless it may follow from the newer model or step.
             if self._generation_context.resume_point.is_start:
                 rates = self._changes.read_rates(start, keeps_new=not self._has_used_progress)

@@ -6,7 +6,7 @@ All ranks call the extensions in the order of `resilient.ext.ORDER`, so a hook t
 may run collectives. A hook ends the generation with `Steps.leave_with`.
 
 An extension that takes over a decision of the kernel does not use a hook, but sets the one object
-that makes it: `Steps.strategy`, `Gradients.custom`, `Monitors.durable` or `Monitors.schedule`.
+that makes it: `Steps.strategy`, `Gradients.custom` or `Checkpoints.disk`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -41,9 +41,6 @@ class StepHooks:
             ends_epoch: the loader has no further batch.
         """
 
-    def after_body(self) -> None:
-        """The code after `job.commit()` is over, because an optimizer is about to step."""
-
     def before_vote(self) -> None:
         """This rank is about to confirm the gradients of its step."""
 
@@ -54,35 +51,31 @@ class StepHooks:
             optimizer: None if no optimizer is about to step.
         """
 
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         """All ranks come here when a step is made."""
 
-    def needs_commit(self, step: int) -> bool:
-        """Return whether a job with sparse commits must commit the step that is made. All ranks
-        must give the same answer.
+    def after_step(self) -> None:
+        """A step has been counted. This hook must not run collectives."""
+
+    def needs_checkpoint(self, step: int) -> bool:
+        """Return whether the step that has ended needs a checkpoint. All ranks must agree.
 
         Args:
             step: the number of steps, with this one.
         """
         return False
 
-    def after_commit(self) -> None:
-        """A step is committed, or only counted. This hook must not run collectives."""
+    def after_read(self) -> None:
+        """All ranks come here when they have read the state for a checkpoint."""
 
     def between_steps(self) -> None:
-        """All ranks come here before each step, ahead of the due tasks and checkpoints."""
-
-    def before_last_step(self) -> None:
-        """All ranks come here when the loop receives the last batch of an epoch."""
+        """All ranks come here before each step, after its checkpoint and ahead of the due tasks."""
 
     def after_batches(self) -> None:
         """All ranks come here in place of `between_steps` if the step is held."""
 
     def before_section(self) -> None:
         """All ranks come here before a `job.section`."""
-
-    def after_section(self) -> None:
-        """All ranks come here when a `job.section` has changed the committed step."""
 
     def check_state(self, *, waits: bool) -> None:
         """Leave the generation if the state must not be saved or compared. All ranks come here.
@@ -95,12 +88,8 @@ class StepHooks:
     def check_own_state(self) -> None:
         """Do the same for this rank alone, without collectives."""
 
-    def before_save(self, *, may_copy: bool) -> None:
-        """All ranks come here after `check_state`, before code that may save the model.
-
-        Args:
-            may_copy: the hook may make the checkpoints of the step.
-        """
+    def before_save(self) -> None:
+        """All ranks come here after `check_state`, before code that may save the model."""
 
     def before_comparison(self) -> None:
         """All ranks come here before they find out in which values they differ."""
@@ -285,22 +274,22 @@ class StepStrategy:
         """The step gets no further batch. Collective."""
 
     def close_step(self) -> None:
-        """The step is about to be committed or held."""
+        """The step is about to be counted or held."""
 
-    def after_commit(self) -> None:
-        """The step is committed."""
+    def after_step(self) -> None:
+        """The step has been counted."""
 
     def close(self) -> None:
         """Remove all hooks."""
 
 
-class AfterCommit(CallExtension):
-    """Calls a function after each commit."""
+class AfterRead(CallExtension):
+    """Calls a function each time that the state was read for a checkpoint."""
 
     def __init__(self, function: Callable[[], object]) -> None:
         self._function = function
 
-    def after_commit(self) -> None:
+    def after_read(self) -> None:
         self._function()
 
 
@@ -314,9 +303,9 @@ class StepListeners:
         self._all = each = tuple(listeners)
         self.before_vote = _overridden(hooks.before_vote for hooks in each)
         self.before_optimizer = _overridden(hooks.before_optimizer for hooks in each)
-        self.before_commit = _overridden(hooks.before_commit for hooks in each)
-        self.needs_commit = _overridden(hooks.needs_commit for hooks in each)
-        self.after_commit = _overridden(hooks.after_commit for hooks in each)
+        self.before_step_end = _overridden(hooks.before_step_end for hooks in each)
+        self.after_step = _overridden(hooks.after_step for hooks in each)
+        self.needs_checkpoint = _overridden(hooks.needs_checkpoint for hooks in each)
         self.between_steps = _overridden(hooks.between_steps for hooks in each)
 
     def __iter__(self) -> Iterator[StepHooks]:

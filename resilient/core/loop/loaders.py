@@ -40,7 +40,7 @@ class Loaders:
         links: what the hooks of all loaders share.
 
     Args:
-        prepare_save, handled: see `LoaderLinks`.
+        handled: see `LoaderLinks`.
     """
 
     def __init__(
@@ -51,7 +51,6 @@ class Loaders:
         epochs: Epochs,
         extensions: CallExtensions,
         *,
-        prepare_save: Callable[[], None],
         handled: set[str],
     ) -> None:
         self._context, self._generation_context = context, generation_context
@@ -68,9 +67,7 @@ class Loaders:
             lambda: steps.has_loaders and not epochs.loaders,
             handled,
         )
-        self.links = LoaderLinks(
-            extensions, self._at_request, prepare_save, self._first_passes, handled
-        )
+        self.links = LoaderLinks(extensions, self._at_request, self._first_passes, handled)
 
     @property
     def protected(self) -> list[BatchHooks]:

@@ -17,7 +17,7 @@ from resilient.core.data.base import BaseLoader
 from resilient.core.devices import groups
 from resilient.core.devices.mesh import is_fully_sharded
 from resilient.core.gradients.wrappers import GradientState, with_hook_states
-from resilient.core.loop import epochs, sections
+from resilient.core.loop import epochs, tasks
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import NoAgent
 from resilient.core.loop.extension import Objects
@@ -158,7 +158,7 @@ def _with_own_objects(
     optimizers = [value for value in objects.values() if isinstance(value, Optimizer)]
     objects[GradientState.NAME] = GradientState(optimizers, steps.gradients)
     if steps.sections.recurring.tasks:
-        objects[sections.NAME] = steps.sections.recurring
+        objects[tasks.NAME] = steps.sections.recurring
     if steps.has_loaders:
         objects[epochs.NAME] = call.epochs
     return objects | call.loaders.watch_data(objects)
@@ -303,5 +303,5 @@ def _approach_loop(call: TrainCall) -> None:
         call.epochs.approach_loop()
         return
     if not call.steps.has_loaders:  # the next call of the runtime comes after the next step
-        call.monitors.run_tasks()
+        call.steps.run_tasks()
     call.steps.reached("loop")

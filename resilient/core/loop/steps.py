@@ -1,42 +1,30 @@
-"""The commit protocol: when the work of a step becomes a part of the state that survives a fault.
+"""Follows the steps of the script, and finds the end of each loop body.
 
 Theory of operation
 -------------------
 
 A *step* is everything that the script does with one global batch. A step is *made* when a protected
-optimizer has stepped, or when a gradient scaler or the script has skipped it. It is *committed* at
-the next call of the runtime, usually the request for the next batch. So the code between
-`optimizer.step()` and the next batch belongs to the step. If the script requests a batch before the
-step is made, this batch belongs to the step, too. After a fault, all ranks continue from the newest
-step that every rank has finished; see decisions/job/completion.py and body.py.
+optimizer has stepped, or when a gradient scaler or the script has skipped it. It *ends*, and is
+counted, at the next call of the runtime, usually the request for the next batch. So the code
+between `optimizer.step()` and the next batch belongs to the step. If the script requests a batch
+before the step is made, this batch belongs to the step, too. At the end of the body, some steps get
+a checkpoint, to which the job returns after a fault; see checkpoints.py.
 
-A usual commit waits for no other rank. A rank can make a step only with the votes of all ranks; see
-votes.py. So the ranks are at most one step apart. If a fault comes between the optimizer and the
-end of the body on some rank, the job returns to a rank that still has the step before. If there is
-none, it returns to the newest checkpoint in memory or on disk, or to step 0.
+**The last step of an epoch includes the code after the batches.** This step is *held*, and ends
+when every rank has come to the end of the epoch. So a fault in an evaluation returns to the step
+before, which gets a checkpoint if the loader has a length. The last batch is repeated, which sets
+variables such as `loss` again, and changes to protected objects take effect exactly once. A `break`
+comes without notice. So after a `break`, a fault returns to an older checkpoint.
 
-**The last step of an epoch includes the code after the batches.** This step is *held*, and is
-committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
-the step before. The last batch is repeated, which sets variables such as `loss` again, and changes
-to protected objects take effect exactly once. The loader announces the last batch, and the ranks
-make a checkpoint then: in memory, or else on disk. A `break` comes without notice. So after a
-`break`, a fault returns to an older checkpoint.
-
-An epoch can also end when its last step is committed already: the script leaves the loop before
+An epoch can also end when its last step is counted already: the script leaves the loop before
 `optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
-which changes the committed step afterwards.
+which gives the step a new version; see sections.py. Each epoch ends with a checkpoint.
 
 **The end of a loader does not end a step.** A script that reads a short group of batches ahead
 meets this end before its optimizer step. Another script never makes that step. So the section
 begins in both cases, and is abandoned if the step is made after all; see `end_pass`.
 
-If the generation is aborted, a call first commits the step that is made, and then raises
-`Interrupted`. Only three kinds of commits need the other ranks, and can fail: those of the job's
-first step and of a held step, and one after a collective on GPUs.
-
-A `StepStrategy` decides when a step is made. The usual one is in optimizer_hooks.py. On a GPU, a
-commit can be provisional, which commits.py explains. A job with short steps commits only some of
-them, which sparse.py explains.
+A `StepStrategy` decides when a step is made. The usual one is in optimizer_hooks.py.
 
 `TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
 """
@@ -59,7 +47,7 @@ from resilient.core.devices.streams import side_streams
 from resilient.core.gradients.averaging import Gradients
 from resilient.core.loop.between_steps.body import LoopBody
 from resilient.core.loop.between_steps.call_sites import CallSite
-from resilient.core.loop.commits import Commits
+from resilient.core.loop.checkpoints import Checkpoints
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.extension import (
     CallExtensions,
@@ -71,15 +59,13 @@ from resilient.core.loop.extension import (
 )
 from resilient.core.loop.metrics import LineQueue
 from resilient.core.loop.sections import AFTER_BATCHES, Section, Sections
-from resilient.core.loop.sparse import SparseCommits
-from resilient.core.loop.votes import ABORT_WAIT_S
+from resilient.core.loop.votes import ABORT_WAIT_S, Votes
 from resilient.core.patches import around, patch
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import ResumeKind
 from resilient.core.state.manifest import Mesh
-from resilient.core.stderr import say
 from resilient.core.torch_private.gloo import ConnectionWatch
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 
@@ -95,8 +81,8 @@ class StepPhase(enum.Enum):
         STEPPING: in a step, or between two steps.
         BEFORE_BATCHES: between `for epoch` and the loop over the batches.
         LAST_STEP: the loop has the last batch of an epoch.
-        HELD: after the batches of an epoch. The last step is made, but not committed.
-        AMENDING: after the batches of an epoch. The last step is committed or counted.
+        HELD: after the batches of an epoch. The last step is made, but not counted.
+        AMENDING: after the batches of an epoch. The last step is counted.
         ENDED: the call of the train function is over.
     """
 
@@ -129,9 +115,9 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
         StepPhase.HELD: "the step is made",
         StepPhase.AMENDING: "the script leaves the loop before the optimizer step",
     },
-    StepPhase.HELD: {StepPhase.STEPPING: "the epoch ends, and the step is committed"},
+    StepPhase.HELD: {StepPhase.STEPPING: "the epoch ends, and the step is counted"},
     StepPhase.AMENDING: {
-        StepPhase.STEPPING: "the epoch ends, and the section changes or commits the step",
+        StepPhase.STEPPING: "the epoch ends, and the section changes the step",
         StepPhase.LAST_STEP: "the script makes the step within which the loader has ended",
     },
     StepPhase.ENDED: {},
@@ -148,6 +134,7 @@ class Steps:
         has_own_checkpoints: see `Loop.use_checkpoints`.
         reports_early: a step before `job.protect` already tells the agent that the rank trains.
         set_up_s: see `events.WorkerRestored`.
+        has_stepped: a step has ended in this call.
         pending: the sources of the protected batches that the loop has received in this step.
         has_failed_read: a protected loader has raised an error since the newest batch.
         finding: why this rank leaves the generation by itself; see `leave_with`.
@@ -170,7 +157,7 @@ class Steps:
         self.strategy = StepStrategy()
         self.hooks = StepListeners()
         self.is_protected = self.has_loaders = self.has_own_checkpoints = False
-        self.reports_early = True
+        self.reports_early, self.has_stepped = True, False
         self.set_up_s: float | None = None
         self.pending: set[object] = set()
         self.has_failed_read = False
@@ -184,26 +171,25 @@ class Steps:
         self.lines = LineQueue(
             context.metrics, context.page, generation_context.generation, generation_context.rank
         )
-        self.body = LoopBody(context.page, context.protected.records)
-        self.commits = Commits(context, generation_context, device, self.body, self.lines)
-        self.votes = self.commits.votes
-        self.sparse = SparseCommits(context, generation_context, device, self.commits)
-        self.sections = Sections(context, self.votes, extensions, self._after_section)
+        self.body = LoopBody()
+        self.votes = votes = Votes(context, generation_context, device)
+        self.sections = Sections(context, votes, self._after_section)
+        self.checkpoints = Checkpoints(
+            context, generation_context, votes, self.gradients, self.sections.recurring
+        )
         self.connections = ConnectionWatch()
         self._context, self._generation_context = context, generation_context
         self._protected, self._extensions = context.protected, extensions
-        self._memory = self._protected.memory
-        self._ranks = self._protected.context
         self._live = self._protected.live
         self._replicas = self._protected.replicas
         self._num_further_batches = 0  # in the step in progress
         self._batches_per_step = 1  # of the step before
-        self._has_left_out = False  # the script has not trained on a batch of this epoch
-        self._may_miss_meeting = False  # so other ranks may get their last batch in another step
+        self._is_in_body = False  # of the newest step, which is counted
+        self._has_begun = False  # the work between two steps has run in this call
         self._is_late = False  # the loader of this epoch has ended within a step
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
-        self._undo = ExitStack()
+        self._is_on_cpu, self._undo = device.type == "cpu", ExitStack()
 
     def _move(self, phase: StepPhase) -> None:
         assert phase in TRANSITIONS[self.phase], f"{self.phase.name} cannot become {phase.name}"
@@ -213,20 +199,15 @@ class Steps:
 
     @property
     def step(self) -> int:
-        """The number of steps that are committed, counted or held."""
+        """The number of steps that are counted or held."""
         is_early = not self.is_protected and self.phase is not StepPhase.ENDED
         if is_early or self.phase is StepPhase.BUILDING:
             return self._generation_context.resume_point.step
         return self._context.step + (self.phase is StepPhase.HELD)
 
     @property
-    def has_committed(self) -> bool:
-        """Whether a step was committed in this call."""
-        return self.commits.has_committed
-
-    @property
     def is_made(self) -> bool:
-        """Whether the step in progress is made, and neither committed nor held yet."""
+        """Whether the step in progress is made, and neither counted nor held yet."""
         return self.is_protected and self.phase is not StepPhase.HELD and self.strategy.is_made
 
     @property
@@ -251,13 +232,12 @@ class Steps:
     @property
     def follows_empty_pass(self) -> bool:
         """Whether the batches of a restored epoch have ended before this call has made a step."""
-        return self.phase is StepPhase.AMENDING and self.step > 0 and not self.has_committed
+        return self.phase is StepPhase.AMENDING and self.step > 0 and not self.has_stepped
 
     @property
-    def keeps_step_until_optimizer(self) -> bool:
-        """Whether this rank will still have its committed step at the next optimizer step."""
-        is_usual = bool(self.optimizers) and self.strategy.ends_with_update
-        return is_usual and not self._protected.writes_early
+    def is_between_steps(self) -> bool:
+        """Whether the loop has received no batch and made no step since the newest one ended."""
+        return self.phase is StepPhase.STEPPING and not (self.pending or self.is_made)
 
     @property
     def has_lost_connection(self) -> bool:
@@ -292,7 +272,7 @@ class Steps:
         """Leave the generation if there is a finding, now or from before. Each later `check` raises
         the exception again, because the script or a generator may swallow it."""
         if finding is not None:
-            self.settle()  # wrong collectives may have caused it
+            self.votes.settle()  # wrong collectives may have caused it
         self.finding = self.finding or finding
         if self.finding is not None:
             self.check()
@@ -318,41 +298,21 @@ class Steps:
             waits: wait until all shards are known to be good. False: the caller waits for all ranks
                 next, which shows the same.
         """
-        self.settle()
+        self.votes.settle()
         for hooks in self.hooks:
             hooks.check_state(waits=waits)
+
+    def prepare_save(self) -> None:
+        """Let the extensions check the state, before code that may save the model. Collective."""
+        self.check_state()
+        for hooks in self.hooks:
+            hooks.before_save()
 
     def check_own_state(self) -> None:
         """Raise Interrupted if this rank has a finding, or its own state must not be saved."""
         for hooks in self.hooks:
             hooks.check_own_state()
         self.leave_with(None)
-
-    def check_in_evaluation(self) -> None:
-        """Raise Interrupted like `check`, unless the job could then lose its state.
-
-        An evaluation may run between `optimizer.step()` and the request for the next training
-        batch, which commits the step. If there are no memory checkpoints, the rank completes this
-        evaluation, and is interrupted after the commit.
-        """
-        is_uncommitted = self.phase is StepPhase.STEPPING and self.is_made
-        if not is_uncommitted or self._memory.is_reliable:
-            self.check()
-
-    def settle(self) -> None:
-        """Wait until nothing is provisional, and raise Interrupted if the verdict is bad."""
-        self.commits.settle()
-
-    def settle_after_abort(self) -> None:
-        """Find out which step this rank has, after its train function has ended with an error."""
-        self.commits.try_settle()
-        self.lines.write(waits=True)
-        if self._may_miss_meeting:
-            say(
-                f"rank {self._generation_context.rank} has left out batches, and the ranks meet "
-                "when they get their last one. If they leave out different batches, hide the "
-                "length of your loader: write job.loader(lambda: loader)"
-            )
 
     def reached(self, point: str) -> None:
         """Tell the extensions that the call has come to this point."""
@@ -365,7 +325,7 @@ class Steps:
         """Follow the steps of the optimizers. Call this before the state is restored.
 
         These hooks must run before those of `Protected`, which mark the state as changed. If one of
-        these hooks is interrupted, the state is still that of the last commit.
+        these hooks is interrupted, the state is still that of the checkpoint.
         """
         self.strategy.add_objects(objects, mesh)
         optimizers = [value for value in objects.values() if isinstance(value, Optimizer)]
@@ -374,14 +334,15 @@ class Steps:
 
     def begin(self, step: int, hooks: list[StepHooks]) -> None:
         """Begin to train, because the state of this step is restored."""
-        client = self._context.client
         self._context.step, self.hooks = step, StepListeners(hooks)
         self._context.page.set_step(step)
+        self.checkpoints.hooks = self.hooks
+        self.votes.has_wish = self.checkpoints.has_wish
+        self.votes.propose_next_step = self.checkpoints.propose_vote
+        self.votes.guard_saves()
         side_streams.mark()
         self.strategy.begin()
-        self._ranks.settle = self.commits.settle
-        client.call_at_abort(self._leave_step_early)
-        client.pauses_after_commit = not (self.optimizers and self.strategy.ends_with_update)
+        self._context.client.call_at_abort(self._leave_step_early)
         self._report_restored()
 
     def _leave_step_early(self) -> None:
@@ -391,8 +352,7 @@ class Steps:
         """
 
         def check(*_: Any) -> None:
-            # After an optimizer step, the rank would have no state. It goes on to the commit.
-            if not torch.compiler.is_compiling() and not self._live.stepped:
+            if not torch.compiler.is_compiling():
                 self.check()
 
         self._undo.enter_context(register_module_forward_pre_hook(check))
@@ -426,12 +386,12 @@ class Steps:
         """Remove all hooks, because the call of the train function is over."""
         self._context.client.call_at_abort(None)
         self.phase = StepPhase.ENDED
-        self.body.end()
+        self.body.close()
         if self._after_batches is not None:
             self._after_batches.leave()
         self.gradients.detach()
         self.votes.close()
-        self.sparse.close()
+        self.checkpoints.close()
         self.strategy.close()
         self.clock.close()
         self._undo.close()
@@ -442,28 +402,25 @@ class Steps:
 
     # ------------------------------------------------------------ in a step
 
-    def begin_step(self, source: object, *, ends_epoch: bool, num_left: int | None = None) -> None:
+    def begin_step(
+        self, source: object, *, ends_epoch: bool, num_left: int | None, max_steps: float
+    ) -> None:
         """Note that the loop receives a protected batch now.
 
         Args:
             num_left: see `GlobalBatch.num_left`.
+            max_steps: the most steps that the loop will make after this one.
         """
-        per_step = self._batches_per_step
-        self.sparse.expect_end(math.inf if num_left is None else num_left // per_step)
+        forecast, per_step = self.checkpoints.forecast, self._batches_per_step
+        num_steps = min(max_steps, math.inf if num_left is None else num_left // per_step)
+        forecast.expect_end(self._context.step + 1, num_steps)
         self.pending.add(source)
         self.num_batches += 1
         self.strategy.begin_batch()
+        if ends_epoch:
+            forecast.forget_end()
         if ends_epoch and self.phase is StepPhase.STEPPING:
             self._move(StepPhase.LAST_STEP)
-            self._announce_last_step()
-
-    def _announce_last_step(self) -> None:
-        """Meet the other ranks. Only a message in each step could show that they are behind."""
-        self._may_miss_meeting = self._has_left_out
-        has_copy = self._memory.has_begun(self._context.step)
-        for hooks in self.hooks:
-            hooks.before_last_step()
-        self._may_miss_meeting &= has_copy  # then this rank has met nobody, and others may wait
 
     def take_back(self, source: object) -> None:
         """Note that the script has only looked at its batch, and does not train on it."""
@@ -493,20 +450,21 @@ class Steps:
         for hooks in self.hooks:
             hooks.extend_step(is_long=is_long, ends_epoch=ends_epoch)
         self.pending.clear()
-        self._has_left_out |= not self.gradients.has_run
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
 
-    def vote_for_step(
-        self, optimizer: Optimizer | None, *, is_gated: bool = False, may_pause: bool = False
-    ) -> None:
+    def vote_for_step(self, optimizer: Optimizer | None) -> None:
         """Confirm the gradients of the step, unless this rank has done so."""
         self.leave_with(None)
+        self._leave_body()
         for hook in self.hooks.before_vote:
             hook()
-        if self.sparse.has_vote():
-            self.votes.before_optimizer(is_gated=is_gated, may_pause=may_pause)
+        # Gloo gives no wrong gradients, so CPUs vote only for their wishes.
+        step = self._context.step
+        is_due = step + 1 >= self.votes.next_step or self.checkpoints.step == step
+        if is_due or not self._is_on_cpu:
+            self.votes.before_optimizer()
         for before_optimizer in self.hooks.before_optimizer:
             before_optimizer(optimizer)
 
@@ -517,27 +475,22 @@ class Steps:
 
     # ------------------------------------------------------------ the end of a step
 
-    def end_step(
-        self, *, always: bool = False, has_tail: bool = False, may_count: bool = False
-    ) -> None:
-        """Commit the step in progress if it is made, or hold it if it is the last one of an epoch.
+    def end_step(self, *, always: bool = False, goes_on: bool = False) -> None:
+        """End the step in progress if it is made, or hold it if it is the last one of an epoch.
 
         Args:
             always: the step counts as made, even if no optimizer has stepped.
-            has_tail: the body of the loop goes on after this call.
-            may_count: a job with sparse commits need not commit it, because the caller will not
-                end the training without `end_epoch`.
+            goes_on: the body of the loop goes on after this call.
 
         Raises:
             Interrupted: the generation was aborted.
         """
-        if not self.is_after_batches:  # after a `break`, the body has decided what follows
-            self.body.end()
-            if has_tail:  # a fault may come before this call returns
-                self.body.go_on(self.step + (always or self.is_made))
-        self._end_step(always=always, may_count=may_count)
+        self._end_if_made(always=always)
+        if self._is_in_body and not self.is_after_batches and not (goes_on and self.has_loaders):
+            self._is_in_body = False
+            self._take_checkpoint_if_due(is_open=goes_on)
 
-    def _end_step(self, *, always: bool = False, may_count: bool = False) -> None:
+    def _end_if_made(self, *, always: bool = False) -> None:
         self.begin_call()
         if self._may_reopen and (always or self.is_made):
             self.reopen()
@@ -546,19 +499,12 @@ class Steps:
                 self._hold()
             else:
                 self._close_step()
-                step = self._context.step + 1
-                if may_count and self._may_count(step):
-                    self.commits.count(step)
-                    self._after_step()
-                else:
-                    self._commit(step)
+                is_initial = self._generation_context.resume_point.kind is ResumeKind.INITIAL
+                is_first = not self._context.step or (is_initial and not self.has_stepped)
+                if is_first or self._replicas.must_compare:
+                    self.checkpoints.compare_ranks()
+                self._count()
         self.check()
-
-    def _may_count(self, step: int) -> bool:
-        is_usual = bool(self.optimizers) and self.strategy.ends_with_update
-        if not is_usual or self._replicas.must_compare:
-            return False
-        return self.sparse.may_count(step, self.hooks.needs_commit)
 
     def _close_step(self) -> None:
         """End the work on the batch."""
@@ -566,44 +512,59 @@ class Steps:
         self._num_local_steps += self.gradients.are_local
         self.gradients.settle()
         self.vote_for_step(None)
-        for hook in self.hooks.before_commit:
+        for hook in self.hooks.before_step_end:
             hook()
         self.strategy.close_step()
         self.pending.clear()
         self.clock.commit(self._context.step + 1)
 
-    def _commit(self, step: int) -> None:
-        """Make the closed step a part of the state that survives a fault."""
-        ends_epoch = self.phase in (StepPhase.HELD, StepPhase.AMENDING)
-        is_initial = self._generation_context.resume_point.kind is ResumeKind.INITIAL
-        is_first = step == 1 or (is_initial and not self.has_committed)
-        if (is_first or self._replicas.must_compare) and not ends_epoch:
-            self.settle()
-            self.compare_ranks()
-        self.commits.commit_provisionally(step)
-        if ends_epoch:
-            self._move(StepPhase.STEPPING)
-        self._after_step()
-
-    def _after_step(self) -> None:
+    def _count(self) -> None:
+        """Count the step that is closed. This is all that a usual step costs."""
+        context = self._context
+        self._protected.count_step(context.step + 1)
+        context.step += 1
+        context.page.commit(context.step)
+        self.has_stepped = self._is_in_body = True
         self._batches_per_step, self._num_further_batches = 1 + self._num_further_batches, 0
-        self.strategy.after_commit()
+        self.votes.end_step()
+        self.strategy.after_step()
         self.connections.update()
-        self.commits.end_commit()
-        for hook in self.hooks.after_commit:
+        self.lines.write()
+        for hook in self.hooks.after_step:
             hook()
-        if self.commits.is_asked_to_pause and self._context.client.pauses_after_commit:
-            self.commits.pause()  # no vote precedes the next update, where a rank usually pauses
-        elif self.votes.has_put_off_pause and not (self.body.goes_on or self.commits.is_behind):
-            self.commits.pause()
+        self.checkpoints.note_step()
 
-    def compare_ranks(self) -> None:
-        """Find out which small values and which tensors differ between the ranks. Collective."""
-        self.check_state(waits=False)  # or replicas that differ by a NaN would become shards
-        for hooks in self.hooks:
-            hooks.before_comparison()
-        self._replicas.compare_tensors(has_ddp=self.gradients.has_ddp)
-        self._replicas.compare_ranks()
+    def _take_checkpoint_if_due(self, *, is_open: bool) -> None:
+        checkpoints, step = self.checkpoints, self._context.step
+        is_wanted = checkpoints.step == step or checkpoints.is_wanted(step)
+        # Such a strategy needs the parameters of the step before.
+        if is_wanted or checkpoints.is_due(step) or not self.strategy.ends_with_update:
+            checkpoints.take(is_wanted=is_wanted, is_open=is_open)
+
+    def end_training(self) -> None:
+        """End the last step, because the train function has returned. Collective."""
+        self._end_if_made()
+        if self.is_protected:
+            self.checkpoints.take_last()
+        else:
+            self.votes.confirm()
+
+    def take_checkpoint(self) -> None:
+        """Let the memory of the node have the newest step, if no other has begun. Collective."""
+        if self.is_between_steps and self.has_stepped:
+            self.checkpoints.take_or_copy()
+
+    def take_open_checkpoint(self) -> None:
+        """Take a checkpoint in the code after `job.commit`, if a reason has come up. Collective."""
+        if self.checkpoints.step != self._context.step:
+            self._take_checkpoint_if_due(is_open=True)
+
+    def _leave_body(self) -> None:
+        """Confirm an open checkpoint, because the script has come to its next step."""
+        self._is_in_body = False
+        if self.checkpoints.is_open:
+            self.checkpoints.confirm()
+            self.checkpoints.stop_if_due()
 
     def notice_early_commit(self) -> None:
         """Suspect a script that calls `job.commit` for each microbatch, as if it were a step."""
@@ -622,10 +583,32 @@ class Steps:
         if self.phase is StepPhase.HELD:
             for hooks in self.hooks:
                 hooks.after_batches()
-        elif self.phase is not StepPhase.AMENDING and self.hooks.between_steps:
+            self.prepare_save()
+            self.run_tasks()
+        elif self.phase is not StepPhase.AMENDING and self.is_protected:
             for hook in self.hooks.between_steps:
                 hook()
+            self.run_tasks()
+            if not self._has_begun:  # a rank comes here again if it alone looks at a batch
+                self._has_begun = True
+                self.checkpoints.copy_restored()
+            self.checkpoints.stop_if_due()
             self.reached("between-steps")
+
+    def run_tasks(self) -> None:
+        """Run the due tasks of `job.every`. They may save the model, so verify the state first."""
+        tasks, step = self.sections.recurring, self.step
+        if not any(tasks.due(step)):
+            return
+        self.prepare_save()
+        for task in tasks.due(step):
+            with self.sections.begin(task.name, task.timeout_s) as section:
+                for extension in self._extensions:
+                    extension.begin_task(step)
+                task.call()
+                tasks.mark(task, step)
+                section.end()
+        self.check()
 
     def go_on(self) -> None:
         """Do the work between two steps, because the script turns to its next batch."""
@@ -637,43 +620,49 @@ class Steps:
     def section(self, name: str, timeout_s: float | None, site: CallSite) -> Iterator[None]:
         """Run the body of `with job.section(...)`."""
         self.strategy.check_may_commit("job.section()")
-        follows_step = self._follows_step(site)
-        if follows_step:
-            self.body.go_on(self.step + self.is_made)
-        self._end_step()
+        is_in_loop = self.phase in (StepPhase.STEPPING, StepPhase.LAST_STEP)
+        is_in_loop &= not self.sections.is_running
+        follows_step = is_in_loop and self._follows_step(site)
+        if is_in_loop and not follows_step:
+            self._leave_body()  # a stop in this section needs the step before
+        self._end_if_made()
+        if is_in_loop:
+            self.checkpoints.forecast.note_section(self.step + (not follows_step), self.step)
         if self.phase is StepPhase.STEPPING:  # else the end of the batches has done this
             self.check_state()  # the section may save the model
         for hooks in self.hooks:
             hooks.before_section()
-        if not follows_step:
-            if self.pending and not self.is_after_batches:
-                self.sparse.note_early_section()
+        if not follows_step or self.phase is not StepPhase.STEPPING:
             with self.sections.within_step(name, timeout_s):
                 yield
             return
-        # A section after all loops runs again if the job continues from a copy of this step.
-        is_copied = self.body.has_committed(self.step) and self.body.is_in_loop(site)
-        with self.sections.amending(name, timeout_s, is_copied=is_copied):
+        with self.sections.after_step(name, timeout_s):
             yield
-
-    def _after_section(self) -> None:
-        for hooks in self.hooks:
-            hooks.after_section()
+        if not self.has_loaders:  # the script may not call `job.commit` any more in this step
+            self.take_open_checkpoint()
 
     def _follows_step(self, site: CallSite) -> bool:
-        """Return whether a section stands after the step that is made or committed. Otherwise it is
-        a part of code that runs again if the job continues from the committed step."""
-        if self.phase is not StepPhase.STEPPING or self.sections.is_running:
-            return False
-        if self.is_made or self.pending or self.commits.is_behind:
+        """Return whether a section stands after the newest step, in the same pass of the loop."""
+        if self.is_made or self.pending or not self.has_stepped:
             return self.is_made
-        return self.has_loaders or (self.has_committed and self.body.follows(self.step, site))
+        return self._is_in_body if self.has_loaders else self.body.follows(self.step, site)
+
+    def follows_commit(self, site: CallSite) -> bool:
+        """Return whether a call stands after `job.commit`, in a loop without a protected loader."""
+        return not self.has_loaders and self.is_between_steps and self._follows_step(site)
+
+    def _after_section(self) -> None:
+        """Give the newest step its next version, and its checkpoint if it has one."""
+        if self.is_between_steps or self.phase is StepPhase.BEFORE_BATCHES:
+            self._live.num_sections += 1
+            if self.checkpoints.step == self._context.step:
+                self.checkpoints.take(is_open=self.checkpoints.is_open)
 
     # ------------------------------------------------------------ epochs
 
     def begin_epoch(self) -> None:
         """Handle the beginning of the code before the batches of an epoch."""
-        self.settle()
+        self.votes.settle()
         self._move(StepPhase.BEFORE_BATCHES)
 
     def begin_batches(self) -> None:
@@ -693,7 +682,7 @@ class Steps:
             self._after_batches.leave()
             self._after_batches = None
             self._move(StepPhase.LAST_STEP)
-            # An evaluation may follow without any call, and an abort cannot commit this step.
+            # An evaluation may follow without any call, and an abort must end it.
             self._context.client.is_interruptible = True
 
     def end_late_step(self) -> None:
@@ -713,25 +702,24 @@ class Steps:
         if self.is_made:
             self._hold()
             return
-        self.settle()
+        self.votes.settle()
         self._move(StepPhase.AMENDING)
         self.pending.clear()
         self._after_batches = self.sections.begin(AFTER_BATCHES)
 
     def _hold(self) -> None:
-        """Keep the step that is made from being committed before the end of the epoch."""
+        """Keep the step that is made from being counted before the end of the epoch."""
         self._context.client.is_interruptible = False
         try:
-            self.votes.before_optimizer()  # if no optimizer has stepped
             self._close_step()
-            self.settle()
+            self.votes.settle()
         finally:
-            self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
+            self._move(StepPhase.HELD)  # even after an error, the step must not be counted now
             self._after_batches = self.sections.begin(AFTER_BATCHES, may_write=False)
-        self._protected.hold_step()
+        self._protected.begin_change()
 
     def end_epoch(self, advance: Callable[[bool], None], *, flag: bool = False) -> None:
-        """Wait until every rank has run the code after the batches, and commit its changes.
+        """Wait until every rank has run the code after the batches, and take a checkpoint.
 
         Args:
             advance: moves the protected position in the data to the next epoch. Its argument is
@@ -745,21 +733,20 @@ class Steps:
                 "an epoch ends with gradients that no optimizer has used",
                 "Call optimizer.step() after the last batch, too",
             )
-        self._is_late = self._has_left_out = False
+        self._is_late = False
         section, self._context.client.is_interruptible = self._after_batches, False
         assert section is not None
         self.check()
-        is_open = self.phase is StepPhase.HELD or self.commits.is_behind
         has_flag = not self.votes.wait_for_all(flag=flag)
-        self._may_miss_meeting = False
-        self.compare_ranks()
+        self.checkpoints.compare_ranks()
         self.pending.clear()  # `zip` may have taken a further batch of a longer loader
         advance(has_flag)
         self._after_batches = None
-        self.body.end()
-        if is_open:
-            section.leave()
-            self._commit(self.step)
+        section.leave()
+        if self.phase is StepPhase.HELD:
+            self._count()
         else:
-            section.end(keeps_random=True)
-            self._move(StepPhase.STEPPING)
+            self._live.num_sections += 1
+        self._move(StepPhase.STEPPING)
+        self._is_in_body = False
+        self.checkpoints.take()

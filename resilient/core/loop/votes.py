@@ -8,7 +8,10 @@ ended, and it has not begun an abort. The *verdict* is good if the sum has all t
 has aborted one of the collectives before this vote. **A result counts only after a good verdict.**
 The section "Aborted collectives" in docs/internals/design.md has the whole argument.
 
-With NCCL, the device casts the two votes of a step, so the host need not wait (devices/words.py).
+With NCCL, the devices vote before each optimizer step (devices/words.py), and the host reads the
+verdict only a step later. The script may have wrong weights until then, so `torch.save` and
+`Module.state_dict` wait for the verdict.
+
 The host casts all other votes, over the runtime's own gloo group. There, the word of a rank that
 enters a section alone cannot meet a collective of the script. Gloo gives no wrong values, so these
 votes need no sum. They only compare the words, which takes log2(ranks) rounds of messages.
@@ -16,10 +19,12 @@ votes need no sum. They only compare the words, which takes log2(ranks) rounds o
 
 import enum
 import functools
+import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import NoReturn
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -28,6 +33,7 @@ from resilient.core.devices import nccl
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.devices.words import DeviceWords, Word, flags_in, word_of
 from resilient.core.loop.context import ProcessContext
+from resilient.core.patches import around, patch
 from resilient.core.state.gather import MaximaQueue, group_of
 from resilient.core.state.threads import start_thread
 from resilient.core.state.verdict import Verdict
@@ -41,19 +47,18 @@ ABORT_WAIT_S = 10.0
 _PATIENCE_S = 1.0
 """After this time, a rank begins to suspect that the ranks are at different places."""
 _MAX_PATIENCE_S = 8.0
-_LINGER_S = 0.1
-"""The time that other ranks get to end a vote that has ended here. They need no host for this."""
+_POLL_S = 0.001
 _REQUEST, _FLAG = 1, 2
 """Only one rank makes requests, so the lowest bit of the sum is apart from the flags."""
-_PAUSE = 4
-"""The flag of a rank that wants to pause. It is the largest one, so the sum shows if all do."""
+_NUM_FLAGS = 3
+"""A vote of the hosts carries so many bits."""
 
 
 class VotePlace(enum.IntEnum):
     """The kind of place at which a rank votes. The tokens depend on it."""
 
     OPTIMIZER = enum.auto()
-    COMMIT = enum.auto()
+    CHECKPOINT = enum.auto()
     SECTION = enum.auto()
     """This also stands for every other place between two steps."""
     SECTION_END = enum.auto()
@@ -68,37 +73,26 @@ class Votes:
 
     Attributes:
         verdict: the newest verdict that this rank needs, until the host has found it good.
-        flags: each returns whether this rank raises its flag in the vote before the optimizer.
-        was_flagged: some rank has done so in the step before the newest such vote. All ranks have
-            read that verdict, so they agree.
+        has_wish: returns whether this rank raises its flag in the vote before the optimizer.
         is_flagged: some rank has done so in the newest such vote that all ranks have read.
-        may_put_off_pause, has_put_off_pause: see `put_off_pause`.
         propose_next_step: is called in each such vote of the hosts, and returns a step.
         next_step: the lowest of these steps in the newest vote.
         request: is called before each such vote. It learns whether the one before had a request,
             and returns whether this rank makes one. Only rank 0 may do so.
         cause_of_abort: the error to report, if this rank has aborted the generation for it.
-
-    Args:
-        before_step_vote: is called before the vote after which other ranks may make the step.
     """
 
     def __init__(
-        self,
-        context: ProcessContext,
-        generation_context: GenerationContext,
-        device: torch.device,
-        before_step_vote: Callable[[], None],
+        self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
     ) -> None:
         self.verdict: Verdict | None = None
-        self.flags: list[Callable[[], bool]] = []
-        self.was_flagged = self.is_flagged = False
-        self.may_put_off_pause = self.has_put_off_pause = False
+        self.has_wish: Callable[[], bool] = bool
+        self.is_flagged = False
         self.propose_next_step: Callable[[], int] = int
         self.next_step = self._read_next_step = 0
         self.request: Callable[[bool], bool] | None = None
         self.cause_of_abort: ConfigError | None = None
-        self._context, self._device, self._before_step_vote = context, device, before_step_vote
+        self._context, self._device = context, device
         self._generation, self._rank = generation_context.generation, generation_context.rank
         self._world_size = generation_context.world_size
         self._needs_confirmation = device.type != "cpu" and self._world_size > 1
@@ -108,114 +102,81 @@ class Votes:
         self._on_host = MaximaQueue()
         self._unread: list[Callable[[], Sequence[int]]] = []  # the waits for the votes of the host
         self._places: list[tuple[int, VotePlace]] = []  # of the votes that may still be open
-        self._is_closed = threading.Event()
+        self._is_closed, self._patches = threading.Event(), ExitStack()
         nccl.coverage.reset()
+
+    def guard_saves(self) -> None:
+        """Let the training thread wait for the newest verdict before it saves any weights."""
+        thread = os.getpid(), threading.get_ident()
+
+        def when_confirmed(below: Any, *args: Any, **kwargs: Any) -> Any:
+            if (os.getpid(), threading.get_ident()) == thread:
+                self.settle()
+            return below(*args, **kwargs)
+
+        if self._needs_confirmation:
+            patch(torch, "save", around(when_confirmed), until=self._patches)
+            patch(torch.nn.Module, "state_dict", around(when_confirmed), until=self._patches)
 
     def close(self) -> None:
         """Release the votes, because the generation has ended."""
         self._is_closed.set()
+        self._patches.close()
         self._unread.clear()
         self._on_host.close()
         self._on_device = self.verdict = None  # they have memory on the GPU
-        self.request, self.flags, self.propose_next_step = None, [], int
+        self.request, self.has_wish, self.propose_next_step = None, bool, int
         nccl.coverage.reset()
 
-    # ------------------------------------------------------------ the two votes of a step
+    # ------------------------------------------------------------ the vote of a step
 
-    def before_optimizer(self, *, is_gated: bool = False, may_pause: bool = False) -> None:
-        """Confirm the gradients, with one vote for all optimizers of a step.
-
-        Args:
-            is_gated: the caller gives `verdict` to the optimizer, so the host need not wait.
-            may_pause: abort the generation if all ranks have heard of a pause, and may pause here.
-        """
-        if self._world_size > 1 and not self._has_voted_in_step:
-            self._before_step_vote()
-            self.settle()
-            self._read_cast()
-            flags = 0 if self._flags is None else flags_in(self._flags)
-            self.was_flagged = flags >= _FLAG
-            requests = self.request is not None and self.request(bool(flags & _REQUEST))
-            client = self._context.client
-            if may_pause and self.are_on_device and client.paused_generation == self._generation:
-                self._flags = self._vote(VotePlace.OPTIMIZER, False, _PAUSE)
-                total = 0 if self._flags is None else flags_in(self._flags)
-                if total == _PAUSE * self._world_size and not self.put_off_pause():
-                    client.abort(self._generation)
-                    self._context.check(self._generation)
-            else:
-                own = _FLAG * any(flag() for flag in self.flags) + _REQUEST * requests
-                is_read = bool(self.flags) or self.request is not None
-                self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, own if is_read else None)
-            if self._flags is not None and not self.are_on_device:
-                flags, self.next_step = flags_in(self._flags), self._read_next_step
-            self.is_flagged, self._has_voted_in_step = flags >= _FLAG, True
-
-    def put_off_pause(self) -> bool:
-        """Return whether the pause that is due now comes after this step. This happens once."""
-        if self.has_put_off_pause or not (self.may_put_off_pause and self._context.client.has_time):
-            return False
-        self.has_put_off_pause = True
-        return True
-
-    def pass_step(self) -> None:
-        """End a step without a commit. A later vote confirms its remaining collectives."""
-        self._has_voted_in_step = False
-
-    @contextmanager
-    def committing(self, *, is_gated: bool = False) -> Iterator[None]:
-        """Confirm the collectives since the optimizer step. The block then commits the step.
-
-        Most ranks have started no such collective. They must not depend on this vote, because their
-        state is already changed, and a bad verdict would make it useless. But other ranks may have
-        started one in a smaller group. So every rank votes, and only these ranks read the verdict.
-
-        Args:
-            is_gated: the commit may be provisional, so the host need not wait.
-        """
-        self.before_optimizer()  # if no optimizer has stepped
-        needs_verdict = self._needs_confirmation and not nccl.coverage.has_all()
-        if needs_verdict:
-            self._vote(VotePlace.COMMIT, is_gated)
-        yield
-        self._has_voted_in_step = False
-        if needs_verdict or not self._has_voters():
+    def before_optimizer(self) -> None:
+        """Confirm the gradients, with one vote for all optimizers of a step."""
+        if self._has_voted_in_step or not self._has_voters():
             return
-        if self._on_device is None:
-            self._cast(VotePlace.COMMIT)
-        elif not self._context.client.is_aborted(self._generation):  # NCCL would refuse it
-            self._on_device.send(self._next_word(VotePlace.COMMIT), self.verdict)
-            nccl.coverage.extend(self.verdict)
+        self.settle()
+        self._read_cast()
+        flags = 0 if self._flags is None else flags_in(self._flags)
+        requests = self.request is not None and self.request(bool(flags & _REQUEST))
+        self._flags = self._vote(_FLAG * self.has_wish() + _REQUEST * requests)
+        if not self.are_on_device:
+            flags, self.next_step = flags_in(self._flags), self._read_next_step
+        self.is_flagged, self._has_voted_in_step = flags >= _FLAG, True
+
+    def end_step(self) -> None:
+        """Note the end of a step. A later vote confirms its remaining collectives."""
+        self._has_voted_in_step = False
 
     @waits.reported
-    def _vote(
-        self, place: VotePlace, is_gated: bool, flag: int | None = None
-    ) -> torch.Tensor | None:
-        """Vote in the back end of the job. With a flag, return the memory for the sum."""
-        if not self._has_voters():
-            return None
+    def _vote(self, flags: int) -> torch.Tensor:
+        """Vote in the back end of the job, and return the memory for the sum of the flags."""
         if self._on_device is None:
-            return torch.tensor(self._vote_on_host(place, flag or 0), device="cpu")
+            return torch.tensor(self._vote_on_host(VotePlace.OPTIMIZER, flags), device="cpu")
         self._context.check(self._generation)
-        total = None
-        if flag is not None:
-            total = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
-        word = self._next_word(place, flag or 0)
-        self.verdict = self._on_device.add_up(word, self.verdict, total)
-        if is_gated:
-            self._context.protected.verdict = self.verdict
-        else:
-            self.settle()
+        total = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
+        self.verdict = self._on_device.add_up(self._next_word(VotePlace.OPTIMIZER, flags), total)
         nccl.coverage.extend(self.verdict)
         return total
 
     def settle(self) -> None:
-        """Wait for the verdict that this rank needs. Leave the generation if it is bad."""
+        """Wait for the newest verdict, and leave the generation if it is bad. This waits for no
+        work that was queued after the vote."""
         if self.verdict is not None:
             if not self.verdict.wait():
                 self.leave()
-            self.verdict = self._context.protected.verdict = None
-            del self._places[:-1]  # the vote of a commit may have followed
+            self.verdict = None
+            self._places.clear()
+
+    def wait_before_abort(self) -> None:
+        """Let the device reach the newest vote, because the script has raised an error after it.
+
+        If the verdict is bad, wrong values may have caused the error, and the job's abort is near.
+        """
+        verdict, deadline_s = self.verdict, time.monotonic() + ABORT_WAIT_S
+        with suppress(RuntimeError):  # the device is lost
+            while verdict is not None and not verdict.poll() and time.monotonic() < deadline_s:
+                if self._context.client.wait_abort(self._generation, _POLL_S):
+                    return
 
     @property
     def are_on_device(self) -> bool:
@@ -254,23 +215,18 @@ class Votes:
         """
         return not (self._vote_on_host(place, flag) if self._has_voters() else flag)
 
+    @waits.reported
+    def exchange_flags(self, flags: int) -> int:
+        """Vote for a checkpoint, and return each of these bits that any rank has set."""
+        return self._vote_on_host(VotePlace.CHECKPOINT, flags) if self._has_voters() else flags
+
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error. In any case, no
         other rank needs this one for an earlier vote afterwards."""
         if self._needs_confirmation:
             self.wait_for_all()
-        elif self._unread:
-            self.wait_for_cast()
-
-    @waits.reported
-    def wait_for_cast(self) -> None:
-        """Wait until all ranks have cast the votes that this one has cast. After a commit,
-        no rank then needs another collective to commit the step, too."""
-        self.settle()
-        self._read_cast()
-        if self._needs_confirmation:
-            torch.accelerator.synchronize(self._device)
-            self._context.client.wait_abort(self._generation, _LINGER_S)
+        else:
+            self._read_cast()
 
     @contextmanager
     def in_section(self) -> Iterator[None]:
@@ -321,20 +277,21 @@ class Votes:
             self._context.check(self._generation)
         is_alive = self._on_device is None or not after_device or self._on_device.may_give_token()
         next_step = self.propose_next_step() if place is VotePlace.OPTIMIZER else 0
-        words = [name, -name, not is_alive, flag & _FLAG, flag & _REQUEST, -next_step]
-        self._unread.append(self._on_host.start(words))
+        bits = (flag & 1 << bit for bit in range(_NUM_FLAGS))
+        self._unread.append(self._on_host.start([name, -name, not is_alive, -next_step, *bits]))
 
+    @waits.reported
     def _read_cast(self) -> int:
         """Wait for the votes over gloo, and return the flags of the last one. A bad one stays,
         because the script may catch the error."""
-        flag = request = 0
+        bits: list[int] = []
         for wait in self._unread:
-            largest, minus_smallest, is_spoiled, flag, request, minus_step = wait()
+            largest, minus_smallest, is_spoiled, minus_step, *bits = wait()
             self._read_next_step = -minus_step
             if is_spoiled or largest != -minus_smallest:
                 self.leave()
         self._unread.clear()
-        return flag | request
+        return sum(bits)
 
     # ------------------------------------------------------------ votes that fail
 

@@ -84,7 +84,6 @@ class AgentClient:
         deferred_exit: what a signal handler of the script has raised; see `defer_exits`.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
         is_unfit, has_time: what this message has said.
-        pauses_after_commit: a pause would first complete the step, so an unfit rank aborts instead.
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.
@@ -116,8 +115,7 @@ class AgentClient:
         self.has_stop_notice = self.got_sigterm = False
         self.deferred_exit: SystemExit | None = None
         self._defers_exits = self._has_called_handler = False
-        self.is_unfit, self.has_time, self.paused_generation = False, False, -1
-        self.has_agent, self.pauses_after_commit = True, False
+        self.has_agent, self.paused_generation = True, -1
         self.is_interruptible = False
         self.is_connecting = False
         self._takes_interrupts = self._has_interrupted = self._has_fork_hooks = False
@@ -161,7 +159,7 @@ class AgentClient:
     def forget_generations(self) -> None:
         """Prepare for the next job, whose generations begin at 0. Call this after `stop`."""
         self._aborted = self.paused_generation = -1
-        self.has_stop_notice = self.is_unfit = self.pauses_after_commit = False
+        self.has_stop_notice = False
         self._notices.clear()
 
     # ------------------------------------------------------------ the training thread
@@ -488,10 +486,9 @@ class AgentClient:
             self.abort(message.generation)
             return
         if isinstance(message, wire.Pause):
-            if message.is_unfit and self.pauses_after_commit:
-                self.abort(message.generation)
-            self.is_unfit, self.has_time = message.is_unfit, message.has_time
             self.paused_generation = message.generation
+            if message.is_unfit:  # the step in progress may be wrong
+                self.abort(message.generation)
             return
         if isinstance(message, Notice):
             self._notices[type(message)] = message

@@ -19,7 +19,7 @@ from resilient.core.devices.device import free_memory, harm_of
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
-from resilient.core.loop.extension import AfterCommit
+from resilient.core.loop.extension import AfterRead
 from resilient.core.process import exits, failure, idle_rank_transfer
 from resilient.core.process.agent_client import AgentClient
 from resilient.core.process.caller import Caller
@@ -90,7 +90,7 @@ class RankGeneration:
         )
         self.call = call = TrainCall(context, generation_context, device)
         self._is_joining = False
-        call.extensions.add(AfterCommit(functools.partial(rank_device.note_needed_memory, device)))
+        call.extensions.add(AfterRead(functools.partial(rank_device.note_needed_memory, device)))
         return call
 
     def _take_rank(self) -> None:
@@ -165,8 +165,8 @@ class RankGeneration:
         is_early = call is None or not call.steps.is_protected
         is_aborted = self._client.is_aborted(self.start.generation)
         is_of_set_up = is_early and not is_aborted and origin is Origin.PROCESS
-        # Until the first commit, a survivor needs more memory than a new process.
-        is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
+        # Until the end of its first step, a survivor needs more memory than a new process.
+        is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_stepped)
         may_retry = (is_of_set_up or is_too_full) and caller.has_entered and caller.can_start_again
         caller.has_entered |= call is not None and not is_of_set_up
         failed = Failure(error, call, harm, origin, self._is_joining)
@@ -177,10 +177,10 @@ class RankGeneration:
     def _abort_collectives(self, error: BaseException, origin: Origin) -> None:
         """Free the device after an error, because it may wait for a rank that is dead."""
         call = self.call
-        if call is not None and self._context.protected.verdict is not None:
+        if call is not None and call.steps.votes.verdict is not None:
             is_own = not is_in_collective(error, call, origin)
             if is_own and not isinstance(error, Interrupted):
-                call.steps.commits.wait_before_abort()
+                call.steps.votes.wait_before_abort()
         nccl.aborts.begin()
 
     def _clean_up(self, failed: Failure, caller: Caller, *, keeps_traceback: bool) -> None:

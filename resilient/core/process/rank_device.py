@@ -80,11 +80,11 @@ class RankDevice:
     def note_needed_memory(self, device: torch.device) -> None:
         """Note for a successor how much memory it will take."""
         state, page = self._context.protected, self._client.page
-        if state.num_commits > FIRST_STEPS:
+        if state.live.num_steps > FIRST_STEPS:
             return
         if device.type == "cpu":
             page.set_needed_bytes(private_bytes())
-            if not self._keeps_heap and state.num_commits == FIRST_STEPS and heap.has_room(0):
+            if not self._keeps_heap and state.live.num_steps == FIRST_STEPS and heap.has_room(0):
                 self._keeps_heap = True
                 heap.keep_freed_memory()
         elif device.type == "cuda":

@@ -11,10 +11,8 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
-from resilient.core.devices import nccl
 from resilient.core.devices.device import chain, harm_of
 from resilient.core.loop.batch_hooks import bad_batch_of
-from resilient.core.loop.between_steps.call_sites import site_of_error
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process import exits, failure
@@ -33,7 +31,6 @@ class Reporter:
 
     def __init__(self, context: ProcessContext, generation: int) -> None:
         self._context, self._client, self._generation = context, context.client, generation
-        self._live = context.protected.live
         self._extensions = context.extensions.all(WorkerExtension)
 
     def report_return(self) -> None:
@@ -58,7 +55,7 @@ class Reporter:
             Whether the error is the script's own, and no result of an abort or of a collective.
         """
         context, error, call = self._context, failed.error, failed.call
-        site, batch = site_of_error(error), None
+        batch = None
         if call is not None and failed.origin is not Origin.OTHER_PROGRAM:
             batch = bad_batch_of(error, call.steps)
         if failed.harm in (Harm.CONTEXT, Harm.HARDWARE):
@@ -69,7 +66,6 @@ class Reporter:
         context.protected.end_sending()
         for extension in self._extensions:
             extension.reached("stopping")
-        is_open = call is not None and call.steps.body.is_open(context.step, site)
         is_own = False
         report: ev.WorkerFailed | ev.WorkerInterrupted
         if call is not None and (info := self._finding_of(call, failed)):
@@ -88,10 +84,10 @@ class Reporter:
             info = self._describe(
                 failed,
                 reentered=may_retry and is_own,
-                batch=batch if is_own and not is_open else None,
+                batch=batch if is_own else None,
             )
             report = replace(self._failed(info, copies), in_collective=not is_own)
-        self._client.send(replace(report, is_open=is_open))
+        self._client.send(report)
         context.page.act(Activity.WAITING)
         return is_own
 
@@ -149,9 +145,7 @@ class Reporter:
         """
         try:
             if call is not None:
-                call.steps.settle_after_abort()
-            self._live.distrust(nccl.unconfirmed)
-            nccl.unconfirmed.clear()
+                call.steps.lines.write(waits=True)
             return self._context.protected.state_copies()
         except RuntimeError as error:
             harm = harm_of(error, self._context.device)
@@ -168,8 +162,7 @@ class Reporter:
         read any more, and the process groups cannot be destroyed.
         """
         context = self._context
-        step = context.step - self._live.is_provisional
-        report = replace(self._failed(info, ()), step=step)
+        report = self._failed(info, ())
         context.protected.end_sending()
         self._client.send(report)
         exits.show_traceback(error)

@@ -160,7 +160,6 @@ class WorkerLoop:
         """Run one generation, and answer its order with exactly one report."""
         context = self.context
         self._take_rank(start.rank)
-        context.protected.include_section(start.resume_point.version)
         self._error = None  # its traceback may keep the objects of the last call
         self._admission.renew_if_needed(context, start)
         leave_groups()  # they still exist if the last call has returned

@@ -1,12 +1,9 @@
-"""The state of the last committed step, and whether it is still intact.
+"""The state that was read for the newest checkpoint, and whether the tensors still have it.
 
-The parameters and the optimizer state are kept by reference, and are never copied on their device.
-So a process has a step only as long as nobody writes to these tensors. If no process has it after a
-fault, the job returns to the newest memory checkpoint. That repeats steps, but changes no bit.
-
-A script may write to them at any time, and by any means. So each commit begins a `WriteWatch`.
-**A step leaves its process only after the watch has shown that it has the bits of its commit.**
-This holds for a survivor that offers its state, and for the copy that becomes a checkpoint.
+The parameters and the optimizer state are read by reference, and are never copied on their device.
+A script may write to them at any time, and by any means, so each read begins a `WriteWatch`.
+**These tensors leave their process only after the watch has shown that they are unchanged.** This
+holds for a copy that a device makes in the background, and for a rank that offers its tensors.
 
 `KnownWrites` predicts where the script writes, so that the job can prepare for it. A wrong
 prediction costs time, but never a bit.
@@ -28,8 +25,9 @@ class CommittedState:
 
     Attributes:
         snapshot: the tensor state by reference, and copies of the metadata.
-        watch: has the checksums of the tensor state at the commit.
-        is_dirty: the step is known to be lost: an optimizer has begun, or `look` has found a write.
+        watch: has the checksums of the tensor state when it was read.
+        is_dirty: the step is known to be lost: an optimizer has begun, or `verify` has failed.
+        is_confirmed: all ranks have voted for this state, or have restored it.
 
     Args:
         watch: of tensors with the same values. Otherwise the tensor state is read now.
@@ -38,7 +36,7 @@ class CommittedState:
     def __init__(self, snapshot: StateSnapshot, watch: WriteWatch | None = None) -> None:
         self.snapshot = snapshot
         self.watch = watch or WriteWatch(self.tensors())
-        self.is_dirty = False
+        self.is_dirty = self.is_confirmed = False
         self._marks: dict[str, int] | None = None
 
     @property
@@ -53,14 +51,14 @@ class CommittedState:
         return tensors
 
     def written(self) -> set[str]:
-        """Return the names of the tensors that have other bits than at the commit.
+        """Return the names of the tensors that have changed since they were read.
 
         This reads the tensor state, and waits for the device. If the old values were written again,
         as after the evaluation of an average, a tensor counts as untouched.
         """
         return self.watch.written(self.tensors(), may_use_cores=True)
 
-    def look(self) -> bool:
+    def verify(self) -> bool:
         """Return whether the step is intact, and give it up otherwise; see `written`."""
         self.is_dirty = self.is_dirty or bool(self.written())
         return not self.is_dirty
@@ -102,22 +100,22 @@ class KnownWrites(Replicated):
     forgotten, not even if the job returns to an older step.
 
     Attributes:
-        early: how much the script changes between a commit and the next optimizer step.
+        early: how much the script changes between a checkpoint and the next optimizer step.
         before_batches: how much the code before the batches of an epoch writes to.
-        late: 1 if the script has written after its optimizer; see committed_step/late_writes.py.
     """
 
     NAME = "job.writes"
 
     def __init__(self) -> None:
-        self.early = self.before_batches = self.late = NOTHING
+        self.early = self.before_batches = NOTHING
 
-    def learn(self, early: int = NOTHING, before_batches: int = NOTHING, late: int = 0) -> None:
-        self.early, self.late = max(self.early, early), max(self.late, int(late))
+    def learn(self, early: int = NOTHING, before_batches: int = NOTHING) -> None:
+        self.early = max(self.early, early)
         self.before_batches = max(self.before_batches, before_batches)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"early": self.early, "before_batches": self.before_batches, "late": self.late}
+        # The format of the checkpoints has the last key.
+        return {"early": self.early, "before_batches": self.before_batches, "late": NOTHING}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.learn(state["early"], state["before_batches"], state["late"])
+        self.learn(state["early"], state["before_batches"])

@@ -3,8 +3,7 @@
 A generation calls the hooks of each `StateExtension` in this order:
 
     Protected.protect   enter, own_objects, report, agree, divided, after_load, restored
-    each step           waits_for_verdict
-    each checkpoint     may_copy, check_copy
+    each checkpoint     check_copy, checkpoint_begins
 
 All ranks call them at the same points, so those of `Protected.protect` may run collectives.
 """
@@ -103,25 +102,7 @@ class StateExtension:
         """Return the source for a restore from disk."""
         return None
 
-    # ------------------------------------------------------------ the committed step
-
-    def waits_for_verdict(self, step: int) -> bool:
-        """Return whether the host must know the verdict of a step before its optimizer runs."""
-        return False
-
-    # ------------------------------------------------------------ the gate of the checkpoints
-
-    def compares_replicas(self) -> bool:
-        """Return whether this extension compares the replicas, and asks for each checkpoint.
-
-        The kernel then makes no checkpoint by itself, and does not take a difference between
-        replicas for a wish of the script. All ranks must give the same answer after `agree`.
-        """
-        return False
-
-    def may_copy(self, step: int) -> bool:
-        """Return whether a step may become a checkpoint. All ranks must give the same answer."""
-        return True
+    # ------------------------------------------------------------ the checkpoints
 
     def check_copy(self, part: Part) -> CopyCheck | None:
         """Begin to scan a part that is to become a checkpoint. This must not wait for a device."""
@@ -154,9 +135,6 @@ class StateExtensions(ByType):
 
     def stored_checkpoints(self) -> StoredCheckpoints | None:
         return next(filter(None, (extension.stored_checkpoints() for extension in self.each)), None)
-
-    def may_copy(self, step: int) -> bool:
-        return all(extension.may_copy(step) for extension in self.each)
 
     def check_copy(self, part: Part) -> list[CopyCheck]:
         return [check for extension in self.each if (check := extension.check_copy(part))]

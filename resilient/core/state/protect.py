@@ -1,11 +1,11 @@
 """Keeps the training state of a process, so that the training can continue after a fault.
 
 There is one `Protected` object in each process. After a fault, the train function is called again,
-and creates new modules and optimizers. `Protected` restores the state of the last committed step
-into them.
+and creates new modules and optimizers. `Protected` restores the state of a checkpoint into
+them.
 
 The classes in committed_step/ do the work. This module has the sequences in which several of them
-take part: entering a generation, committing a step, and leaving the generation. It also has the
+take part: entering a generation, reading a checkpoint, and leaving the generation. It also has the
 methods that the worker and most other callers need. A class that works closely with one of the
 parts, such as `memory` or `replay`, takes this part when it is created.
 """
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from resilient.core.extensions import LIBRARY, create
 from resilient.core.protocol.mesh.axes import Axes
-from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy, Version
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.startup import WorkerSettings
@@ -32,7 +32,6 @@ from resilient.core.state.committed_step.replay import Replay
 from resilient.core.state.committed_step.replicas import Replicas
 from resilient.core.state.committed_step.result import KeptResult
 from resilient.core.state.committed_step.resumption import Resumption
-from resilient.core.state.committed_step.sections import SectionCommit
 from resilient.core.state.committed_step.sources import Sources
 from resilient.core.state.copies.held_image import ImageHolder
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
@@ -43,7 +42,6 @@ from resilient.core.state.parts import Part
 from resilient.core.state.small_state.rank_state import (
     RankState,
 )
-from resilient.core.state.verdict import Verdict
 from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 
@@ -93,8 +91,7 @@ class Protected:
         self.replay = Replay(context, live, self.changes)
         self.result = KeptResult(context, live, self.replay)
         self.memory = MemorySaver(context, live)
-        self.sections = SectionCommit(context, live, self.replay, self.result, self.memory)
-        self.sources = Sources(context, live, self.sections)
+        self.sources = Sources(context, live)
         self.replicas = Replicas(context, live, self.memory)
         self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
         self.after_checkpoint: list[Callable[[], None]] = []
@@ -159,11 +156,11 @@ class Protected:
         for extension in extensions:
             extension.enter(resume_point)
         registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
-        self.memory.stop()
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.stop()  # the tensors are about to be overwritten
         self.release()
         self.context.enter(resume_point, rank, world_size, group)
         self.context.own_axes = own_axes
-        self.sections.include(resume_point.version)
         if not registry.shards:  # a framework may keep buffers there
             self._reset_gradients(registry.parameters, resume_point)
         modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
@@ -179,11 +176,9 @@ class Protected:
             registry.optimizers,
         )
         options = self.context.own_options(copy_every, needs_first_weights)
-        options = options._replace(late_writes=self.live.known_writes.late)
         resumption = self._resumption
         registry, restoration = resumption.load(registry, place, options, confirm)
 
-        self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
         hashes = {} if resume_point.may_lack_objects else restoration.hashes
         self.live.adopt(registry, restoration.placements, resume_point.step, hashes)
         if not self.live.keeps_copy:
@@ -200,17 +195,15 @@ class Protected:
         for extension in extensions:
             extension.restored(resume_point)
         if not keeps_older():
-            self.memory.begin(resumption.needed)
+            self.memory.copy_restored(resumption.needed)
         self.replicas.compare_owners()
         return resume_point.step
 
     def _hook_into(self, registry: ProtectedObjects) -> None:
         """Let the optimizers tell when they change the state."""
         for optimizer in registry.hooked:
-            self._hooks.append(optimizer.register_step_pre_hook(before_update(self._before_step)))
-            self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))
-            hooks: Any = hook.hooks_dict_ref()
-            hooks.move_to_end(hook.id, last=False)  # a hook of the script may make late writes
+            self._hooks.append(optimizer.register_step_pre_hook(before_update(self.begin_change)))
+            self._hooks.append(optimizer.register_step_post_hook(self.live.note_update))
 
     def _reset_gradients(self, params: Mapping[str, Tensor], resume_point: ResumePoint) -> None:
         """Drop what an interrupted step has left in the gradients, but keep those of the set-up.
@@ -227,50 +220,45 @@ class Protected:
             elif is_old or resume_point.kind is not ResumeKind.INITIAL:
                 grad.detach().zero_()
 
-    def _before_step(self, *_: Any) -> None:
+    def begin_change(self, *_: Any) -> None:
+        """Note that the step in progress is about to change the state."""
         self.live.begin_change()
         if not self.result.is_returning:
             self.result.forget()  # the training goes on
 
-    def hold_step(self) -> None:
-        """Let the step in progress go on with code that may change anything, until `commit`.
+    def count_step(self, step: int) -> None:
+        """Note that this step has ended. Nothing of it is read.
 
-        The state counts as changed, even if no optimizer has stepped.
+        Raises:
+            ConfigError: nothing is protected.
         """
-        self._before_step()
+        if self.live.registry is None:
+            raise ConfigError("nothing is protected: call job.protect() before the first step")
+        self.begin_change()  # a gradient scaler may have skipped the optimizer step
+        self.replay.begin_batches()  # an epoch may have no batches
+        self.live.count_step(step)
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.keep_budget(step)
 
-    def commit(self, step: int) -> None:
-        """Record the current state as that of `step` committed steps.
+    def read_state(self) -> None:
+        """Read the state of the newest step for a checkpoint, in place of an unconfirmed one.
 
         Raises:
             ConfigError: a value cannot be kept, or cannot follow a mesh. The message names it.
         """
-        if self.live.registry is None:
-            raise ConfigError("nothing is protected: call job.protect() before the first step")
-        self.context.settle()  # a record cannot be taken back
+        self.memory.discard()
         self.replicas.drop_unused()
-        self._before_step()  # a gradient scaler may have skipped the optimizer step
-        self.replay.begin_batches()  # an epoch may have no batches
-        snapshot = self.live.commit(step, is_last=self.result.is_returning)
-        self.result.commit(snapshot)
-        self.replicas.check_mesh(snapshot)
+        self.replay.begin_batches()
+        state = self.live.read_step(is_last=self.result.is_returning)
+        self.live.committed = self.result.in_place_of(state)
+        self.replicas.check_mesh(state.snapshot)
 
-    def pass_step(self) -> None:
-        """End a step without a commit. Until the next one, only checkpoints have the state."""
-        self._before_step()  # a gradient scaler may have skipped the optimizer step
-        self.live.pass_step()
-
-    def settle(self) -> bool:
-        """Wait for the newest verdict, and confirm the step that depends on it, or take it back.
-
-        Returns:
-            Whether the verdict is good. A bad one stays until the next generation begins.
-        """
-        self.live.settle()
-        if (verdict := self.context.verdict) is not None and not verdict.wait():
-            return False
-        self.context.verdict = None
-        return True
+    def confirm(self) -> None:
+        """Let the checkpoint count, because all ranks have voted for it."""
+        assert self.live.committed is not None
+        self.live.committed.is_confirmed = True
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.confirm()
 
     @property
     def num_bytes(self) -> int:
@@ -284,22 +272,18 @@ class Protected:
         open.
         """
         self.memory.end_training()
-        self.settle()
         if self.live.committed is not None and not self.may_publish(self.live.committed.step):
             self.sources.give_up()
         if (committed := self.live.committed) is not None:
             self.replay.undo_writes(committed)
         copies, in_memory = self.sources.describe()
-        if committed is not None and committed.is_dirty:
-            self.live.known_writes.learn(late=self.live.withheld_step == committed.step + 1)
         if (copies or in_memory) and (stored := self.extensions.stored_checkpoints()) is not None:
             stored.leave_records(in_memory, self._resumption.loaded)
         self.release()
         return copies
 
     def release(self) -> None:
-        """Release the user's objects at the end of a generation. The state of the last commit is
-        kept."""
+        """Release the user's objects at the end of a generation. The committed state is kept."""
         self.memory.end_training()
         for hook in self._hooks:
             hook.remove()
@@ -317,16 +301,13 @@ class Protected:
 
     # ------------------------------------------------------------ between two generations
 
-    def include_section(self, version: Version) -> None:
-        """End the prepared section if the job continues with its version. Otherwise forget it."""
-        self.sections.include(version)
-
     def finish_copies(self) -> None:
         """Complete the copies in progress, because the train function has returned."""
-        self.memory.finish()
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.finish()
 
     def finds_damage(self) -> bool:
-        """Return whether the own part has lost the bits of its commit since the last look."""
+        """Return whether the own part has changed since it was verified last."""
         return self.sources.finds_damage()
 
     def give_up(self) -> None:
@@ -385,7 +366,7 @@ class Protected:
         return self.context.needs_first_weights
 
     def keep_copies(self, local_group: int) -> None:
-        """Copy the tensors at each commit, because groups of ranks train on their own in between.
+        """Copy the tensors after each step, because groups of ranks train on their own in between.
 
         Args:
             local_group: a number that the ranks with the same optimizer state share.
@@ -398,29 +379,6 @@ class Protected:
     def registry(self) -> ProtectedObjects | None:
         """The objects of the current generation. It is None between two generations."""
         return self.live.registry
-
-    @property
-    def num_commits(self) -> int:
-        """The number of commits in the current generation."""
-        return self.live.num_commits
-
-    @property
-    def verdict(self) -> Verdict | None:
-        """The newest verdict on which the values of this rank depend. None: all is confirmed."""
-        return self.context.verdict
-
-    @verdict.setter
-    def verdict(self, verdict: Verdict | None) -> None:
-        self.context.verdict = verdict
-
-    @property
-    def writes_early(self) -> bool:
-        """Whether the script is known to change its tensors before its optimizer steps."""
-        return bool(self.live.known_writes.early)
-
-    def expect_late_writes(self) -> None:
-        """Note that some code writes to the tensors between the optimizers and the commit."""
-        self.live.known_writes.learn(late=True)
 
     # ------------------------------------------------------------ what may leave the process
 
@@ -445,15 +403,10 @@ class Protected:
         """Whether the job has a place for checkpoints that outlive it."""
         return self.context.stores_checkpoints
 
-    @property
-    def has_own_comparison(self) -> bool:
-        """Whether an extension compares the replicas, and asks for each checkpoint."""
-        return self.context.has_own_comparison
-
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
         """Wait for the checkpoints that the writer process of this node is writing."""
         self.context.wait_for_writer(timeout_s)
 
 
-for _hook in (Protected._before_step, LiveState.count_step):  # `optimizer.step` may be compiled
+for _hook in (Protected.begin_change, LiveState.note_update):  # `optimizer.step` may be compiled
     never_compile(_hook, with_callees=True)

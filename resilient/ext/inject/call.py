@@ -26,10 +26,9 @@ class InjectionPoints(CallExtension):
         if point not in injector.points:
             return
         if injector.is_due(point, steps.step):
-            steps.settle()  # the fault must find the device at this point, too
+            steps.votes.settle()  # the fault must find the device at this point, too
             if device.type != "cpu" and not is_capturing(device):
                 torch.accelerator.current_stream(device).synchronize()
-                steps.settle()
         injector.reached(point, steps.step, self._call.context.protected)
 
     def begin_training(self, objects: Objects) -> None:

@@ -28,8 +28,8 @@ class RecordedCall(CallExtension):
             steps.step, place.world_size, is_exact=is_exact, has_mesh=has_mesh, feature=feature
         )
 
-    def needs_commit(self, step: int) -> bool:
-        """A stop or a kill must find the same step in each run, whatever a commit costs."""
+    def needs_checkpoint(self, step: int) -> bool:
+        """A stop or a kill must find the same step in each run, whatever a checkpoint costs."""
         return True
 
     def reached(self, point: str) -> None:
@@ -43,7 +43,7 @@ class RecordedCall(CallExtension):
             fields = call.context.protected.fields
             recorder.write_paths(fields.fates())
         if trial.stop_step is not None and call.steps.step >= trial.stop_step:
-            call.stopping.stop_now()
+            call.steps.checkpoints.stop()
         if recorder.last_step + 1 >= trial.num_steps:
             Path(trial.directory, CUT).touch()
             raise AlreadyReturned

@@ -8,7 +8,7 @@ ext/nan/poison.py), when the ranks compare it, before code that may save the mod
 and at the end. A rank that finds poison leaves the generation. The job then returns to its newest
 checkpoint.
 
-The ranks *watch* the steps that they repeat; see ext/nan/watch.py. **No rank commits a watched step
+The ranks *watch* the steps that they repeat; see ext/nan/watch.py. **No rank ends a watched step
 before all ranks have found their states finite.** If the poison does not come again, the job has
 the bits of a run without faults. Otherwise the ranks report a `WrongStep`. The next generation
 makes a checkpoint just before this step. So each further attempt costs only one step, and the last
@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from torch import Tensor
+from torch.optim import Optimizer
 
 from resilient.core.loop.batch_hooks import describe_batches
 from resilient.core.loop.call import TrainCall
@@ -67,7 +68,7 @@ class Anomalies(CallExtension):
             point,
         )
         # The last good step.
-        call.monitors.needed_step = self._orders.wrong_step
+        call.steps.checkpoints.needed_step = self._orders.wrong_step
 
     def goes_back(self) -> bool:
         return bool(self._orders.spike)
@@ -125,7 +126,7 @@ class Anomalies(CallExtension):
             self._ask_for_roll_back(num_steps, skip)
 
     def _ask_for_roll_back(self, num_steps: int, skip: range | None) -> None:
-        self._steps.settle()  # the request is written to disk
+        self._steps.votes.settle()  # the request is written to disk
         step, skipped = self._steps.step, self._skipped
         if isinstance(self._context.client, NoAgent):
             self._roll_backs.refuse(step, "start the script with resilient-run")
@@ -158,7 +159,7 @@ class Anomalies(CallExtension):
         ):  # with a poisoned state, each loss is NaN, and the script leaves out all batches
             self.check_own_state()
 
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         """Raise Interrupted on all ranks if a watched step has poisoned the state of any."""
         step = self._context.step
         if self._watch is None or self._scanned_step == step + 1:
@@ -168,10 +169,14 @@ class Anomalies(CallExtension):
         self._steps.leave_with(wrong and replace(wrong, was_skipped=self._skipping.is_skipped))
         self._scanned_step = step + 1
 
-    def needs_commit(self, step: int) -> bool:
-        return self._watch is not None
+    def before_optimizer(self, optimizer: Optimizer | None) -> None:
+        if self._watch is not None:
+            self._steps.votes.settle()  # an abort may have left any values in the gradients
 
-    def after_commit(self) -> None:
+    def needs_checkpoint(self, step: int) -> bool:
+        return step <= self._orders.watch_until
+
+    def after_step(self) -> None:
         self._begin_step()
 
     def between_steps(self) -> None:
@@ -180,7 +185,7 @@ class Anomalies(CallExtension):
     def check_state(self, *, waits: bool) -> None:
         steps = self._steps
         if steps.is_made:
-            self.before_commit()
+            self.before_step_end()
         if (step := steps.step + steps.is_made) != self._scanned_step:
             steps.leave_with(self._poison.in_objects(step))
             if waits and self._protected.placement.num_shards > 1:

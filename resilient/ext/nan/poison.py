@@ -22,7 +22,7 @@ from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.parts import Part
 from resilient.core.state.snapshot import StateSnapshot, Tensors
 from resilient.ext.nan.finite import NAN, Scan
-from resilient.ext.nan.messages import NanPrecautions, Poison
+from resilient.ext.nan.messages import Poison
 
 
 class PoisonCheck(Replicated, StateExtension):
@@ -82,10 +82,7 @@ class PoisonCheck(Replicated, StateExtension):
             return None
         grades = Scan(_trained_in(committed.snapshot)).grades()
         poison = _first(committed.step, grades, self.accepted)
-        return poison if poison and committed.look() else None
-
-    def waits_for_verdict(self, step: int) -> bool:
-        return step < NanPrecautions.of(self._context.resume_point.precautions).watch_until
+        return poison if poison and committed.verify() else None
 
     def check_copy(self, part: Part) -> CopyScan | None:
         return CopyScan(self, part) if self.is_on else None

@@ -102,12 +102,12 @@ class Skipping(CallExtension):
                 "usual, or write `if job.is_skipped: job.skip(); continue`"
             )
 
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         if self.is_skipped and not self._steps.strategy.has_prepared:
             self._skipped.rewind_buffers()
 
-    def needs_commit(self, step: int) -> bool:
-        """A skipped step returns to the buffers of the commit before."""
+    def needs_checkpoint(self, step: int) -> bool:
+        """A skipped step returns to the buffers of the checkpoint before."""
         return step in self._skipped
 
     def close(self) -> None:

@@ -129,7 +129,7 @@ def _may_interrupt(frame: FrameType | None, function: Callable[..., None]) -> bo
 
 
 class _UntilFirstStep(CallExtension):
-    """Exchanges no gradients, and ends the rehearsal at its first commit."""
+    """Exchanges no gradients, and ends the rehearsal after its first step."""
 
     def __init__(self, end: Callable[[], None]) -> None:
         self._end = end
@@ -137,7 +137,7 @@ class _UntilFirstStep(CallExtension):
     def before_loop(self, objects: Objects) -> None:
         ddp.exchange_nothing()
 
-    def after_commit(self) -> None:
+    def after_step(self) -> None:
         self._end()  # a step may have no optimizer step
 
 

@@ -37,7 +37,7 @@ class OtherReads:
     def _notice(self, iterator: Any, dataset: Any, num_before: int) -> None:
         if threading.get_native_id() != self._thread:
             return
-        step = self._steps.step if self._steps.has_committed else None
+        step = self._steps.step if self._steps.has_stepped else None
         if owners := [writes for writes in self._protected if writes.is_reading]:
             self._owners[iterator] = owners[0]
         elif iterator in self._owners:

@@ -24,7 +24,7 @@ class Services(CallExtension):
         self._call, self.orders = call, call.context.extensions[ServicesWorker].orders
         self.waits = ServiceWaits(call.context, call.steps, call.thread)
         # A stop may come in a long wait, and then needs the step before. Only some ranks may wait.
-        call.steps.sparse.wishes.append(lambda: True)
+        call.steps.checkpoints.wishes.append(lambda: True)
         self._created: list[Versions] = []
         self._attached: list[Versions] = []
 
@@ -38,9 +38,8 @@ class Services(CallExtension):
         def place() -> tuple[int, bool]:
             if call.is_dry_run:
                 raise ConfigError("a rehearsal gives no orders to a service")
-            if not steps.is_made:  # a step that is made can still be committed
-                steps.check()
-            return steps.step, not (call.generation_context.generation or steps.has_committed)
+            steps.check()
+            return steps.step, not (call.generation_context.generation or steps.has_stepped)
 
         # JSON has no infinity.
         default_s = WaitSettings.of(context.settings).wait_timeout_s or sys.float_info.max
@@ -77,14 +76,11 @@ class Services(CallExtension):
                 value.attach(name, context, steps, writer)
                 self._attached.append(value)
 
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         for versions in self._attached:
             versions.take_if_due(self._call.context, self._call.steps)
 
-    def needs_commit(self, step: int) -> bool:
-        return bool(self._attached)  # only committed weights are published
-
-    def after_commit(self) -> None:
+    def after_step(self) -> None:
         if self.orders.services:
             self.orders.note_commit()
 

@@ -216,7 +216,7 @@ class Versions(Protectable):
         self._refuse_copies(context.protected.registry)
         if self._first < 0:
             steps.check_state()
-            with steps.sections.begin(name) as section:  # it amends the step
+            with steps.sections.begin(name) as section:  # the step gets a new version
                 self._take(steps.step)
                 self._first = steps.step
                 section.end()
@@ -227,7 +227,6 @@ class Versions(Protectable):
 
         own_writer = writer(Path(parent, name), outlives_node=bool(self._directory))
         self._cache = _Published(own_writer, steps.check_state, step)
-        context.protected.expect_late_writes()
         self._cache.adopt({step: self._cached_names.get(step, "") for step in self._steps})
         self.publish()
 
@@ -235,8 +234,7 @@ class Versions(Protectable):
         """Copy the weights of the step that is made, if it gets a version."""
         if (context.step + 1) % self._every == 0:
             self._refuse_copies(context.protected.registry)
-            steps.settle()  # the gate of an optimizer would not withhold this copy
-            context.protected.hold_step()
+            context.protected.begin_change()
             self._take(context.step + 1)
 
     def publish(self) -> None:

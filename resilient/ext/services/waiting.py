@@ -56,7 +56,7 @@ class ServiceWaits:
     ) -> Result:
         """See `Job.wait`."""
         self._check_call(future, name, timeout_s)
-        if future.done() and not self._steps.is_made:  # a step that is made can still be committed
+        if future.done():
             self._steps.check()
         page = self._context.page
         row = ServiceRows(page).row_of(name)
@@ -99,7 +99,7 @@ class ServiceWaits:
         is_measured, last_ns = clock.begin_wait(), time.monotonic_ns()
         try:
             while not future.done():
-                self._steps.check_in_evaluation()
+                self._steps.check()
                 if waited_s >= limit_s:
                     raise TimeoutError(f"the service {name} has not answered in {limit_s:g} s")
                 futures.wait([future], SLICE_S)

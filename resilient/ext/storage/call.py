@@ -1,7 +1,5 @@
 """Connects the checkpoint directory with one call of the train function."""
 
-from torch.optim import Optimizer
-
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.stderr import say
@@ -17,7 +15,7 @@ class StoredCall(CallExtension):
     def __init__(self, call: TrainCall, options: CheckpointOptions) -> None:
         self._call, self._options, self._place = call, options, call.generation_context
         self._trigger = DiskTrigger(call.context, call.generation_context, call.steps)
-        call.monitors.durable = self._trigger
+        call.steps.checkpoints.disk = self._trigger
 
     def saved_objects(self) -> Objects:
         """Return the metadata of the newest checkpoint up to the resume point."""
@@ -33,23 +31,15 @@ class StoredCall(CallExtension):
             starts.leave_newer(self._options, self._place.resume_point)
 
     def begin_training(self, objects: Objects) -> None:
-        schedule = self._call.monitors.schedule
-        self._trigger.begin(only_every=0 if schedule is None else schedule.every)
+        self._trigger.begin_training(only_every=self._call.context.protected.context.verify_every)
 
-    def before_optimizer(self, optimizer: Optimizer | None) -> None:
-        self._trigger.write_deferred()
-
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         self._call.context.client.notice(ClaimStatus).check()
-        self._trigger.before_commit()
-
-    def after_section(self) -> None:
-        if self._call.monitors.schedule is None:
-            self._trigger.write_again()
+        self._trigger.before_step_end()
 
     def finish(self) -> None:
         point, steps, epochs = self._place.resume_point, self._call.steps, self._call.epochs
-        is_idle = point.is_start and steps.is_protected and not steps.has_committed
+        is_idle = point.is_start and steps.is_protected and not steps.has_stepped
         if is_idle and self._place.rank == 0 and not epochs.is_finished:
             say(
                 f"no step was left to make after the checkpoint of step {point.step}. To train "

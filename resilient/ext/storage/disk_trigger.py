@@ -15,7 +15,7 @@ interval.py has the pure rules: `disk_interval_s` and `is_time_for_disk`.
 import time
 
 from resilient.core.devices.generation import GenerationContext
-from resilient.core.loop.between_steps.monitors import DurableCopies
+from resilient.core.loop.checkpoints import DiskCheckpoints
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.steps import Steps
 from resilient.ext.storage.interval import disk_interval_s, is_time_for_disk, time_between_faults_s
@@ -27,7 +27,7 @@ from resilient.notices import warn
 _POLL_S = 0.1
 
 
-class DiskTrigger(DurableCopies):
+class DiskTrigger(DiskCheckpoints):
     """The checkpoints on disk in one call of the train function."""
 
     def __init__(
@@ -41,7 +41,8 @@ class DiskTrigger(DurableCopies):
         self._considered_step = self._written_step = -1
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0
-        self._deferred_step: int | None = None  # see `write_deferred`
+        self._is_open = False  # the ranks have not voted for the checkpoint of `_written_step`
+        self._saver = self._protected.extensions[DiskSaver]
         # The newest checkpoint lacks a section, or it is time, or a node was preempted.
         is_regular = self._options is not None and self._options.is_regular
         self._is_overdue = (
@@ -50,7 +51,7 @@ class DiskTrigger(DurableCopies):
         self._timer: _Timer | None = None  # None: only steps count
         self._only_every = 0
 
-    def begin(self, *, only_every: int) -> None:
+    def begin_training(self, *, only_every: int) -> None:
         """Begin to look at the time, after the state was restored.
 
         Args:
@@ -74,13 +75,13 @@ class DiskTrigger(DurableCopies):
             num_ahead=2, is_granted=self._is_overdue
         )
 
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         """Look at the time if this is the only rank, which casts no votes."""
         if self._timer and not self._only_every and self._generation_context.world_size == 1:
             self._is_overdue |= self._timer.asks(num_ahead=1, is_granted=self._is_overdue)
 
-    def may_write(self, step: int) -> bool:
-        """Return whether `write_if_due` may write this step. It is the same on all ranks."""
+    def is_due(self, step: int) -> bool:
+        """Return whether `begin` may write this step. It is the same on all ranks."""
         if self._options is None:
             return False
         is_checked = (
@@ -89,18 +90,31 @@ class DiskTrigger(DurableCopies):
         is_regular = step > 0 and step == self._options.newest_regular(step)
         return is_regular or is_checked or self._is_overdue
 
-    def write_if_due(self) -> None:
-        """Begin to write the step to disk if it is time, or if the newest checkpoint that was due
-        is missing. Collective."""
-        step = self._context.step
-        if not self._steps.body.goes_on:
-            self.write_deferred()
-        if self._options is None or step == self._considered_step:
-            return
-        if not self._protected.may_publish(step):
-            return  # `_may_lack_checkpoint` makes up for it
+    def begin(self, step: int, *, is_needed: bool, replaces: bool) -> bool:
+        if replaces and step == self._written_step:
+            self._persist(step)
+        elif step != self._considered_step:
+            self._write_if_due(step)
+        if is_needed and step not in (0, self._written_step):
+            survey = self._saver.survey(step, lists=True)
+            if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
+                self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
+        return self._is_open
+
+    def confirm(self) -> None:
+        if self._is_open:
+            self._is_open, began_ns = False, time.monotonic_ns()
+            self._saver.complete()
+            if self._timer is not None:
+                turn = self._timer.turn
+                cost_ns = turn.cost_ns + time.monotonic_ns() - began_ns
+                self._timer.note(turn._replace(cost_ns=cost_ns))
+
+    def _write_if_due(self, step: int) -> None:
+        """Begin to write the step if it is time, or if the newest one that was due is missing."""
+        assert self._options is not None
         self._considered_step, newest_due = step, self._options.newest_regular(step)
-        is_regular = 0 < step == newest_due and self._steps.has_committed
+        is_regular = 0 < step == newest_due and self._steps.has_stepped
         if self._timer is not None:
             newest_due = max(newest_due, self._newest_timed(self._timer, step))
         is_due = is_regular or self._is_overdue
@@ -112,20 +126,8 @@ class DiskTrigger(DurableCopies):
             self._may_lack_checkpoint |= survey.is_lost
             return
         self._may_lack_checkpoint = self._is_overdue = False
-        if not is_due and survey.newest_step >= newest_due:
-            return
-        # A later start could not know that the code after job.commit() was interrupted.
-        steps, reduce = self._steps, self._protected.reduce
-        if steps.body.goes_on and not any(reduce([not steps.keeps_step_until_optimizer])):
-            self._deferred_step = step
-        else:
+        if is_due or survey.newest_step < newest_due:
             self._persist(step)
-
-    def write_deferred(self) -> None:
-        """Begin the checkpoint that has waited for the end of the body of the loop. Collective."""
-        step, self._deferred_step = self._deferred_step, None
-        if step == self._context.step:
-            self._persist(self._context.step)
 
     def _newest_timed(self, timer: _Timer, step: int) -> int:
         """Return the newest step that the time has made due. Collective after a recovery."""
@@ -137,7 +139,7 @@ class DiskTrigger(DurableCopies):
 
     def _survey(self, step: int, *, is_due: bool, is_regular: bool) -> DiskSurvey:
         """Find out whether a checkpoint can begin. Collective."""
-        survey = self._protected.extensions[DiskSaver].survey(step, lists=not is_due)
+        survey = self._saver.survey(step, lists=not is_due)
         # The next checkpoint makes up for any other step, but not for one that is to be kept.
         waits = self._options is not None and self._options.keeps(step)
         for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
@@ -146,7 +148,7 @@ class DiskTrigger(DurableCopies):
             self._protected.progress()
             time.sleep(_POLL_S)
             self._steps.check()
-            survey = self._protected.extensions[DiskSaver].survey(step, lists=not is_due)
+            survey = self._saver.survey(step, lists=not is_due)
         if is_regular and survey.is_busy and self._generation_context.rank == 0:
             warn(
                 "slow checkpoint",
@@ -154,32 +156,11 @@ class DiskTrigger(DurableCopies):
             )
         return survey
 
-    def write_and_wait(self) -> None:
-        """Write the committed step before the training goes on, unless it is there. Collective."""
-        step = self._context.step
-        if self._options is None or step in (0, self._written_step):
-            return
-        survey = self._protected.extensions[DiskSaver].survey(step, lists=True)
-        if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
-            self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
-
-    def write_again(self) -> None:
-        """Replace the checkpoint of this step, because a later section has changed the state. If
-        it is still being written, the training does not wait, and a later step is written."""
-        if (step := self._context.step) == self._written_step:
-            survey = self._protected.extensions[DiskSaver].survey(step, lists=False)
-            if survey.is_busy or survey.is_lost:
-                self._is_overdue = bool(self._options and self._options.is_regular)
-            else:
-                self._persist(step)
-
     def _persist(self, step: int, *, waits: bool = False) -> None:
-        if not self._protected.may_publish(step):
-            return
+        self._is_open = True
         options, self._written_step, began_ns = self._options, step, time.monotonic_ns()
         if options is not None and self._context.client.notice(MayPersist).allowed:
-            self._protected.extensions[DiskSaver].persist(
-                step,
+            self._saver.persist(
                 keep=options.keep,
                 keep_every=options.keep_every,
                 waits=waits,

@@ -4,11 +4,11 @@ Many scripts load their best weights at the end, for a test or an export. A chec
 weights and the optimizer of the last step would be a state that the training has never had. So the
 state is set aside at each moment after which no step may follow; see `KeptResult.keep`:
 
-* a loop over `job.epochs` ends, or a framework ends its training
+* a loop over `job.epochs` or around `job.commit` ends, or a framework ends its training
 * the script calls `load_state_dict` of an optimizer or of a trained module, except in a task
 
-If the script overwrites its parameters in another way after its last commit, the job says that its
-last step is not on disk; see `KeptResult.end_function`.
+If the script overwrites its parameters in another way after its last checkpoint, the job says that
+its last step is not on disk; see `KeptResult.end_function`.
 """
 
 import sys
@@ -22,7 +22,6 @@ from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.loop.steps import StepPhase
 from resilient.core.patches import around, patch
-from resilient.core.state.gather import distinct_words
 from resilient.core.state.watch import WriteWatch
 from resilient.errors import ConfigError, Interrupted
 
@@ -35,9 +34,7 @@ class FinalWeights(CallExtension):
         self._context, self._protected = call.context, call.context.protected
         self._result = self._protected.result
         self._steps, self._epochs = call.steps, call.epochs
-        self._has_peers = call.generation_context.has_peers
         self._loop_ended_at = -1  # the step after which the newest loop has ended
-        self._section_ended_at = -1  # the step after which the newest `job.section` has ended
         self._loads: dict[int, int] = {}  # the first step with a load, by its place in the script
         self._at_error: tuple[int, WriteWatch] | None = None  # see `lose_loop`
         self._undo = ExitStack()
@@ -57,9 +54,6 @@ class FinalWeights(CallExtension):
         for optimizer in self._steps.optimizers:
             hook = optimizer.register_load_state_dict_pre_hook(lambda *_: self._before_load())
             self._undo.callback(hook.remove)
-
-    def after_section(self) -> None:
-        self._section_ended_at = self._steps.step
 
     def _before_load(self) -> None:
         """Set the state aside at the first call of `load_state_dict` after a step.
@@ -82,7 +76,7 @@ class FinalWeights(CallExtension):
         if steps.is_after_batches or steps.is_made:
             return True
         is_between = steps.phase is StepPhase.STEPPING and steps.step > 0
-        is_undone = steps.has_loaders and not steps.has_committed  # code before the first batch
+        is_undone = steps.has_loaders and not steps.has_stepped  # code before the first batch
         is_in_task = steps.sections.is_running and not steps.sections.is_of_script
         return is_between and not is_undone and not is_in_task
 
@@ -105,38 +99,28 @@ class FinalWeights(CallExtension):
         """
         steps, registry = self._steps, self._protected.registry
         if self._is_open() and registry and self._protected.context.stores_checkpoints:
-            # After an abort, or if the device is lost, no commit follows.
+            # After an abort, or if the device is lost, no checkpoint follows.
             with suppress(Interrupted, ConfigError, RuntimeError):
                 steps.check()
                 self._at_error = steps.step + steps.is_made, WriteWatch(registry.parameters)
 
     def _is_open(self) -> bool:
-        """Return whether a commit may still take the state as that of the newest step."""
+        """Return whether a checkpoint may still take the state as that of the newest step."""
         steps = self._steps
-        is_open = steps.is_made or steps.is_after_batches or steps.sections.is_amending
-        return is_open or bool(steps.pending) or steps.commits.is_behind
+        is_open = steps.is_made or steps.is_after_batches or bool(steps.pending)
+        return is_open or steps.checkpoints.step != steps.step or steps.sections.is_of_script
 
     def _keep(self, *, is_sure: bool) -> None:
-        self._steps.settle()
+        self._steps.votes.settle()
         self._result.keep(is_committed=not self._is_open(), is_sure=is_sure)
 
     def begin_return(self, *, is_stopped: bool) -> None:
-        """Let the next commit take the result, because the train function has returned."""
+        """Let the last checkpoint take the result, because the train function has returned."""
         if self._result.is_overwritten():
             # The restored state lacks these weights, so the code after the loop must run again.
             self._context.has_result = True
         elif self._loop_ended_at != self._steps.step:  # the script has put its weights back
             self._result.forget()
-
-    def end_return(self, *, is_stopped: bool) -> None:
-        """Return to the result if a section after the last step has committed other weights.
-        Collective."""
-        if self._section_ended_at != self._steps.step:
-            return
-        has_result = (int(self._result.is_kept),)
-        if (1,) in (distinct_words(has_result, None) if self._has_peers else {has_result}):
-            with self._steps.sections.begin("the result") as section:
-                section.end()
 
     def finish(self) -> None:
         """Give up the last step if the script has overwritten it since `lose_loop`."""

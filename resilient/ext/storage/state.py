@@ -1,4 +1,4 @@
-"""Has committed steps written to disk: by the writer process if possible, and else by a rank.
+"""Has checkpoints written to disk: by the writer process if possible, and else by a rank.
 
 checkpoint_writer.py writes the files, and checkpoint_reader.py reads them for a restore.
 """
@@ -58,6 +58,7 @@ class DiskSaver(StateExtension):
         self._records, self.directory = protected.records, directory
         self.start_id = 0
         self._after_checkpoint = protected.after_checkpoint
+        self._uncopied: list[DiskRequest] = []  # see `complete`
 
     # ------------------------------------------------------------ reading
 
@@ -142,7 +143,6 @@ class DiskSaver(StateExtension):
         Args:
             lists: also find the newest step on disk. The ranks then wait for the storage.
         """
-        self._context.settle()
         on_disk = 0
         if lists and self._publishes and not self._is_writing():
             with self._waiting_for_storage(), suppress(CheckpointError):
@@ -159,14 +159,12 @@ class DiskSaver(StateExtension):
         checkpoints = self._context.memory_checkpoints
         return bool(self._shards) and checkpoints is not None and checkpoints.has_submitted_slot()
 
-    def persist(
-        self, step: int, *, keep: int = 2, keep_every: int = 0, waits: bool = False
-    ) -> None:
-        """Begin to write the committed step to disk. All ranks call this between the same steps.
+    def persist(self, *, keep: int = 2, keep_every: int = 0, waits: bool = False) -> None:
+        """Begin to write the state that was just read. `complete` follows after the vote.
 
         The first rank of each shard copies its state to the memory of the node, and the writer
         process writes the copy. If there is no memory for a copy, the rank writes the state itself
-        before it returns. The other ranks only write their small state. If the storage
+        in `complete`. The other ranks only write their small state. If the storage
         fails, the user gets a note. Ask `survey` first.
 
         Args:
@@ -181,23 +179,22 @@ class DiskSaver(StateExtension):
             attempt=attempt_name(self.start_id, live.placement.generation),
             keep=keep,
             keep_every=keep_every,
-            num_sections=self._records.num_sections,
+            num_sections=live.num_sections,
             start_id=self.start_id,
         )
         for extension in self._extensions.each:
             extension.checkpoint_begins()
-        self._write_record_in_background(step)
         requests = [request._replace(shard=shard) for shard in self._shards]
-        if waits or requests:
-            encoded = {request.shard: encode(request) for request in requests}
-            copied = () if waits else self._memory.copy(step, encoded)
-            for request in requests:
-                if request.shard not in copied and (waits or live.has_step(step)):
-                    self._write_without_copy(request, step)
-        elif live.placement.num_shards == 1:
-            self._memory.copy(step)
-        else:
-            self._memory.store_record(step)
+        copied = () if waits else self._memory.begin({one.shard: encode(one) for one in requests})
+        self._uncopied = [request for request in requests if request.shard not in copied]
+
+    def complete(self) -> None:
+        """Write the small state of this rank, and the shards for which `persist` had no memory."""
+        assert self._live.committed is not None
+        step, uncopied, self._uncopied = self._live.committed.step, self._uncopied, []
+        self._write_record_in_background(step)
+        for request in uncopied:
+            self._write_without_copy(request, step)
         for call in self._after_checkpoint:
             call()
 
@@ -260,8 +257,8 @@ class DiskSaver(StateExtension):
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
         with self._waiting_for_storage():
-            part = self._live.part_to_store(step, request.shard)
-            if not self._live.look():
+            part = self._live.part_to_store(request.shard)
+            if not self._live.verify():
                 problem = f"checkpoint of step {step} was not written: the script has changed it"
             elif objection := objection_of(self._extensions.check_copy(part)):
                 problem = f"checkpoint of step {step} was not written: {objection}"

@@ -14,7 +14,7 @@ class FinishedTraining(CallExtension):
         call.epochs.is_finished = True
         self._has_steps = call.generation_context.resume_point.step > 0
 
-    def before_commit(self) -> None:
+    def before_step_end(self) -> None:
         if self._has_steps:
             raise ConfigError(
                 "this training has finished before, and a later one has used its result, but now "

@@ -33,7 +33,7 @@ class TrainingsWorker(WorkerExtension):
             caller = next(filter(imports.is_of_script, frames), sys._getframe())
             raise_at(refusal, caller, call, is_on_all=False)
         yield
-        SEQUENCE.must_stop = call.stopping.must_stop
+        SEQUENCE.must_stop = call.steps.checkpoints.must_stop
 
     def close(self, rank: int, *, has_finished: bool) -> None:
         if has_finished and rank == 0:

@@ -60,8 +60,8 @@ class ProbationSteps(CallExtension):
             # A gradient scaler always calls a fused optimizer, whose kernel leaves the step out.
             self._has_optimized = not getattr(optimizer, "found_inf", None)
 
-    def before_commit(self) -> None:
-        """Let no rank commit the last step of a probation before all states are known to be finite.
+    def before_step_end(self) -> None:
+        """Let no rank end the last step of a probation before all states are known to be finite.
         Collective."""
         steps = self._steps
         if self._context.step + 1 != self._context.protected.first_public_step:

@@ -39,7 +39,7 @@ def keep_for_update(protected: Protected) -> bool:
     """
     context, live, memory = protected.context, protected.live, protected.memory
     memory.end_training()
-    memory.checkpoint_now()
+    memory.copy(is_wanted=True, waits=True)
     checkpoints = context.memory_checkpoints
     if checkpoints is None or live.committed is None or not memory.is_on:
         return False

@@ -35,9 +35,6 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
 
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
-    """Return the gate of `--verify-every`."""
-    if not VerifySettings.of(settings).verify_every:
-        return ()
-    from resilient.ext.verify.state import Verification
-
-    return (Verification(VerifySettings.of(settings).verify_every),)
+    """Let only the steps that the ranks compare become checkpoints."""
+    protected.context.verify_every = VerifySettings.of(settings).verify_every
+    return ()

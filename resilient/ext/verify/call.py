@@ -4,7 +4,6 @@ from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.loop.protect import refuse_shards
 from resilient.ext.verify.checks import RepeatedSteps, ReplicaChecks
-from resilient.ext.verify.state import Verification
 
 
 class VerifiedCall(CallExtension):
@@ -17,6 +16,6 @@ class VerifiedCall(CallExtension):
         refuse_shards(objects, "--verify-every")
 
     def restored(self, objects: Objects, step: int) -> None:
-        every = self._call.context.protected.extensions[Verification].every
+        every = self._call.context.protected.context.verify_every
         self._call.extensions.add(ReplicaChecks(self._call, every))
         self._call.extensions.add(RepeatedSteps(self._call, every))

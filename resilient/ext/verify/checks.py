@@ -6,7 +6,6 @@ from torch.optim import Optimizer
 
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Finding, Objects
-from resilient.core.loop.steps import StepPhase
 from resilient.core.stderr import say
 from resilient.errors import ConfigError
 from resilient.ext.verify.messages import VerifyPrecautions
@@ -19,40 +18,25 @@ class ReplicaChecks(CallExtension):
     """Compares the states of the ranks. Only a step that has passed gets checkpoints."""
 
     def __init__(self, call: TrainCall, every: int) -> None:
-        self.every = every
         self._context, self._generation_context = call.context, call.generation_context
-        self._steps, self._monitors, self._protected = (
-            call.steps,
-            call.monitors,
-            call.context.protected,
-        )
-        self._memory = self._protected.memory
+        self._steps, self._protected = call.steps, call.context.protected
         self._verifier = Verifier(every, call.generation_context.resume_point)
-        call.monitors.schedule = self
 
-    def copy_if_due(self) -> None:
-        if self._verifier.is_due(self._context.step):
-            self._monitors.prepare_save()
+    def needs_checkpoint(self, step: int) -> bool:
+        return self._verifier.is_due(step)
 
-    def before_save(self, *, may_copy: bool) -> None:
-        """Compare the state of all ranks. If they agree, make the checkpoints of this step."""
-        verifier, step = self._verifier, self._steps.step
-        if not may_copy:
+    def after_read(self) -> None:
+        if self._verifier.is_due(self._context.step) and not self._protected.result.is_returning:
+            self._steps.check_state()
             self._compare_tensors()
-            return
-        if verifier.last_due_step == step:
-            return
-        if self._steps.phase is StepPhase.HELD:  # only a committed step can be copied
-            if verifier.compared_step != step:
-                self._compare_tensors()
-            return
-        self._compare_tensors()
-        is_first, verifier.last_due_step = verifier.last_due_step is None, step
-        if step and step % verifier.every == 0:
-            self._monitors.durable.write_if_due()
-            self._memory.checkpoint_now()
-        elif is_first:  # this reserves the memory
-            self._memory.checkpoint()
+
+    def between_steps(self) -> None:
+        if self._verifier.compared_step is None:  # the restored state
+            self._steps.prepare_save()
+
+    def before_save(self) -> None:
+        if self._verifier.compared_step != self._steps.step:
+            self._compare_tensors()
 
     def _compare_tensors(self) -> None:
         """Raise Interrupted if the states of the ranks differ, although they are replicas."""
@@ -156,6 +140,7 @@ class RepeatedSteps(CallExtension):
         if not self._must_repeat or registry is None:
             return
         self._must_repeat = False
+        self._steps.votes.settle()  # an abort may have left any values in the gradients
         gradients = {
             name: param.grad
             for entry in registry.optimizers
@@ -166,7 +151,7 @@ class RepeatedSteps(CallExtension):
         self._call.loaders.links.inputs = self._repetitions.inputs
         self._steps.leave_with(finding)
 
-    def after_commit(self) -> None:
+    def after_step(self) -> None:
         self._begin_step()
 
     def explain_error(self, error: BaseException) -> Finding | None:

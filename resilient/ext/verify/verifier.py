@@ -28,12 +28,10 @@ class Verifier:
     Attributes:
         every: number of steps between two comparisons.
         compared_step: the step of the last comparison. None: there was none.
-        last_due_step: the last step that `Monitors.prepare_save` has handled. None: there is none.
     """
 
     def __init__(self, every: int, resume_point: ResumePoint) -> None:
         self.every = every
-        self.last_due_step: int | None = None
         self._num_sources = len(resume_point.source_ranks)
         first = VerifyPrecautions.of(resume_point.precautions).first_result
         self._is_repetition = first is not None and first.step == resume_point.step
@@ -46,7 +44,7 @@ class Verifier:
         """Return whether the ranks must compare this step."""
         earlier = self._earlier
         is_repeated = earlier is not None and not earlier.wrong_ranks and step <= earlier.step
-        return self.last_due_step is None or step % self.every == 0 or is_repeated
+        return self.compared_step is None or step % self.every == 0 or is_repeated
 
     def compare(self, step: int, tensors: Tensors) -> Mismatch | None:
         """Compare the tensors with those of the other ranks. Return None if no rank is wrong."""

@@ -402,12 +402,10 @@ class LightningAdapter:
 
     def end_step(self, data_fetcher: Any) -> None:
         """Replaces `on_advance_end` of that loop, which validates."""
-        state, trainer = self._state, self._trainer
+        state = self._state
         if self._job.is_step_made:
             state.is_step_open = True
-            is_timed = trainer.val_check_batch is None  # each rank would read its own clock
-            loop = trainer.fit_loop.epoch_loop
-            self._job.commit(is_needed=is_timed or loop._should_check_val_fx(data_fetcher))
+            self._job.commit(is_needed=False)
         try:
             self._end_step(data_fetcher)
             state.is_step_open = False
@@ -422,6 +420,7 @@ class LightningAdapter:
         """Replaces `run` of the validation loop."""
         if self._loader is not None:
             self._job.verify()  # a callback may save the model after the validation
+            self._job.copy_to_memory()
             self._section = self._job.begin_section("validation")
         return self._validate()
 

@@ -307,7 +307,7 @@ class Pretraining:
             self._shard.step_without_update()
         self._progress.samples_before = self._samples
         self._samples, self._is_in_step = self._state.consumed_train_samples, False
-        self._loop.commit()
+        self._loop.commit(is_needed=self._state.iteration >= self._config.train.train_iters)
 
     def _evaluate(self, below: Any, *args: Any, **kwargs: Any) -> Any:
         """Replaces `evaluate_and_print_results`."""
@@ -324,7 +324,6 @@ class Pretraining:
         # Megatron writes in place, so a fault in a repeated save would damage a complete one.
         elif iteration > self._saved_step:
             self._loop.verify()
-            self._loop.copy_to_memory()
             with self._section("the checkpoint of Megatron"):
                 save()
             if not kwargs.get("non_persistent_ckpt"):
@@ -334,6 +333,8 @@ class Pretraining:
     def _section(self, name: str) -> Iterator[None]:
         """Run work between two steps. All work after the loop runs again after a fault, so its
         changes must not become a part of the last step."""
+        if not self._has_ended:
+            self._loop.copy_to_memory()
         section = self._loop.begin_section(name, may_write=False)
         try:
             yield

@@ -5,8 +5,8 @@ from types import SimpleNamespace as Parts
 
 import pytest
 import torch
-
 from resilient.core.loop.sparse import SparseCommits
+
 from resilient.core.protocol.setbacks import CopyInterval
 
 

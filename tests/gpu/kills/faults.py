@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from resilient.core.devices.gate import Gate
+from resilient.core.loop.sparse import SparseCommits
 
 import resilient
-from resilient.core.devices.gate import Gate
 from resilient.core.devices.words import DeviceWords, Word
-from resilient.core.loop.sparse import SparseCommits
 from resilient.core.patches import around, patch
 from resilient.core.process.agent_client import AgentClient
 from resilient.core.state.committed_step.live import LiveState

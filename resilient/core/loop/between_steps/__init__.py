@@ -1,2 +1,1 @@
-"""The work of the runtime on committed steps, and the rest of the script's loop after a commit.
-Begin to read at monitors.py."""
+"""The place of a script in the body of its loop, and the ways to stop it between two steps."""

@@ -1,82 +1,93 @@
-"""Knows whether the body of the script's loop goes on after the commit of a step.
+"""Follows the body of a loop that calls `job.commit`; see call_sites.py.
 
-`job.section` commits the step before it runs, and `job.commit` may have a tail (call_sites.py). If
-the job continued from this step, the rest of the body would be skipped. So the step is *open* until
-the script asks for its next batch, or comes to its next optimizer step. The rank reports this when
-it leaves the generation, and its page shows it to the agent; see decisions/job/completion.py.
+Most of these calls only count the step. The state of the last step must still be set aside before
+the code after the loop changes it, so the job asks the interpreter for the end of the loop.
 """
 
 import sys
+import threading
+from collections.abc import Callable
+from sys import monitoring
+from types import CodeType
 
 from resilient.core.loop.between_steps.call_sites import (
     CallSite,
-    has_tail,
+    has_code_after,
     is_before,
-    is_in_loop,
+    outermost_loop,
     site_of,
     within,
 )
-from resilient.core.protocol.page import Page
-from resilient.core.state.small_state.record_log import RecordLog
+
+_TOOLS = (4, 3, 5, 2)
+"""The ids of `sys.monitoring`. The first two are reserved for no other kind of tool."""
 
 
 class LoopBody:
     """The place of the script in the body of its loop. Steps are counted as `job.step` does."""
 
-    def __init__(self, page: Page, records: RecordLog) -> None:
-        self._page, self._records = page, records
-        self._open_step = self._doubted_step = 0  # 0: none
+    def __init__(self) -> None:
         self._origin = site_of(sys._getframe())  # the loops around it do not train
         self._commit: tuple[int, CallSite] = -1, ()  # of the newest `job.commit`
+        self._known: tuple[CallSite, bool] = (), False  # the newest result of `goes_on_after`
+        self._tool: int | None = None
+        self._watched: tuple[CallSite, CodeType] | None = None
 
-    @property
-    def goes_on(self) -> bool:
-        """Whether the body has more code to run for the committed step."""
-        return self._open_step > 0
-
-    def go_on(self, step: int) -> None:
-        """Note that the body has more code to run after the commit of this step."""
-        self._open_step = step
-        self._page.set_open_step(step)
-        if step:
-            self._records.note_open(step)
-
-    def end(self) -> None:
-        """Note that the body has ended."""
-        if self._open_step and not self._doubted_step:
-            self.go_on(0)
-
-    def doubt(self, step: int) -> None:
-        """Never finish this step, because its update may be wrong in spite of a good verdict."""
-        self._doubted_step = step
-        self.go_on(step)
+    def goes_on_after(self, site: CallSite) -> bool:
+        """Return whether more code follows a call in the training loop."""
+        if site != self._known[0]:
+            self._known = site, has_code_after(within(site, self._origin))
+        return self._known[1]
 
     def note_commit(self, step: int, site: CallSite) -> None:
         """Note that a call of `job.commit` returns to the script."""
         self._commit = step, site
-        if self.has_tail(site):
-            self.go_on(step)
-
-    def has_tail(self, site: CallSite) -> bool:
-        """Return whether more code follows a call in the training loop."""
-        return has_tail(within(site, self._origin))
-
-    def is_in_loop(self, site: CallSite) -> bool:
-        return is_in_loop(within(site, self._origin))
-
-    def has_committed(self, step: int) -> bool:
-        """Return whether the script has called `job.commit` for this step."""
-        return self._commit[0] == step
 
     def follows(self, step: int, site: CallSite) -> bool:
-        """Return whether a call after the commit of a step is in the same pass of the loop."""
-        return not (self.has_committed(step) and is_before(site, self._commit[1]))
+        """Return whether a call after the end of a step is in the same pass of the loop."""
+        is_next_pass = self._commit[0] == step and is_before(site, self._commit[1])
+        return not is_next_pass and outermost_loop(within(site, self._origin)) is not None
 
-    def is_open(self, step: int, site: CallSite) -> bool:
-        """Return whether this rank may not have finished its committed step.
+    def call_at_end(self, site: CallSite, call: Callable[[], None]) -> None:
+        """Call a function once, when the script has left the outermost loop around a call.
 
-        Args:
-            site: the place at which the script has ended. It may be in the next pass of the loop.
+        The interpreter reports each line of the loop only once, so the steps pay nothing.
         """
-        is_in_body = 0 < self._open_step == step and self.follows(step, site)
-        return is_in_body or 0 < self._doubted_step == step
+        if self._watched is not None and self._watched[0] == site:
+            return
+        self._stop_watching()
+        if (loop := outermost_loop(within(site, self._origin))) is None:
+            return
+        (code, lines), thread = loop, threading.get_ident()
+
+        def at_end(*_: object) -> None:
+            # The handler of an error may be a part of the loop, and stands after it in the code.
+            if threading.get_ident() == thread and sys.exception() is None:
+                self._stop_watching()
+                call()
+
+        def at_line(_: CodeType, line: int) -> object:
+            if line in lines:
+                return monitoring.DISABLE
+            at_end()
+            return None
+
+        if self._tool is None:
+            self._tool = next(tool for tool in _TOOLS if monitoring.get_tool(tool) is None)
+            monitoring.use_tool_id(self._tool, "resilient")
+        events = monitoring.events
+        monitoring.register_callback(self._tool, events.LINE, at_line)
+        monitoring.register_callback(self._tool, events.PY_RETURN, at_end)
+        monitoring.set_local_events(self._tool, code, events.LINE | events.PY_RETURN)
+        self._watched = site, code
+
+    def _stop_watching(self) -> None:
+        if self._tool is not None and self._watched is not None:
+            monitoring.set_local_events(self._tool, self._watched[1], 0)
+        self._watched = None
+
+    def close(self) -> None:
+        self._stop_watching()
+        if self._tool is not None:
+            monitoring.free_tool_id(self._tool)
+            self._tool = None

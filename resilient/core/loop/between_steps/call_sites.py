@@ -1,8 +1,8 @@
 """Finds out where the calls of `job.commit` and `job.section` stand in a loop without a loader.
 
 Such a loop tells the job only when a step is made, and not when its body begins or ends. Code that
-follows `job.commit()` in the body, its *tail*, would not run again if the job continued from this
-step. Code that precedes it would.
+follows `job.commit()` in the body would not run again if the job continued from this step. Code
+that precedes it would.
 """
 
 import dis
@@ -30,16 +30,6 @@ def site_of(frame: FrameType | None) -> CallSite:
     return tuple(found)
 
 
-def site_of_error(error: BaseException) -> CallSite:
-    """Return the place from which an error has come. Call this in the frame that has caught it."""
-    inner, entry = list[tuple[CodeType, int]](), error.__traceback__
-    outer = site_of(entry.tb_frame.f_back if entry else None)
-    while entry is not None:
-        inner.append((entry.tb_frame.f_code, entry.tb_lasti))
-        entry = entry.tb_next
-    return (*reversed(inner), *outer)
-
-
 def is_before(first: CallSite, second: CallSite) -> bool:
     """Return whether a call stands before another one, in the function that contains both."""
     for (code, own), (other_code, other) in zip(first[::-1], second[::-1], strict=False):
@@ -57,26 +47,32 @@ def within(site: CallSite, origin: CallSite) -> CallSite:
     return site[: len(site) - num_shared + 1]
 
 
-def is_in_loop(site: CallSite) -> bool:
-    """Return whether a loop of the train function, or of one of its callees, surrounds a call."""
-    return any(rest.is_in_loop for rest in _rests(site))
+def outermost_loop(site: CallSite) -> tuple[CodeType, range] | None:
+    """Return the code and the lines of the outermost loop around a call, if there is a loop."""
+    loops = [(rest.code, rest.loop_lines) for rest in _rests(site) if rest.loop_lines]
+    return loops[-1] if loops else None
 
 
-def has_tail(site: CallSite) -> bool:
+def has_code_after(site: CallSite) -> bool:
     """Return whether a further line may run after a call, before a loop around it begins again.
     This may be an outer loop, as with an evaluation after the steps of each epoch."""
     has_line = False
     for rest in _rests(site):
-        if rest.is_in_loop and (has_line or rest.has_line_in_loop):
+        if rest.loop_lines and (has_line or rest.has_line_in_loop):
             return True
         has_line |= rest.has_line
     return False
 
 
 class _Rest(NamedTuple):
-    """What follows a call in its function."""
+    """What follows a call in its function.
 
-    is_in_loop: bool
+    Attributes:
+        loop_lines: those of the outermost loop around the call. Without a loop, there are none.
+    """
+
+    code: CodeType
+    loop_lines: range
     has_line_in_loop: bool
     has_line: bool
 
@@ -89,13 +85,17 @@ def _rests(site: CallSite) -> Iterator[_Rest]:
 @functools.lru_cache(maxsize=256)
 def _rest_of(code: CodeType, offset: int) -> _Rest:
     lines = {at: line or 0 for start, end, line in code.co_lines() for at in range(start, end, 2)}
-    is_in_loop = has_line_in_loop = has_line = False
+    first = last = offset
+    has_line_in_loop = has_line = False
     for instruction in _instructions_after(code, offset):
         # A jump back to the head of a loop has the line of the head, or of the call.
         has_line |= lines.get(instruction.offset, 0) > lines.get(offset, 0)
         if instruction.opcode in _JUMPS and instruction.argval <= offset:
-            is_in_loop, has_line_in_loop = True, has_line
-    return _Rest(is_in_loop, has_line_in_loop, has_line)
+            first, last = min(first, instruction.argval), instruction.offset
+            has_line_in_loop = has_line
+    in_loop = [line for at in range(first, last, 2) if (line := lines.get(at, 0))]
+    loop_lines = range(min(in_loop), max(in_loop) + 1) if in_loop else range(0)
+    return _Rest(code, loop_lines, has_line_in_loop, has_line)
 
 
 def _instructions_after(code: CodeType, offset: int) -> Iterator[dis.Instruction]:

@@ -1,15 +1,12 @@
 """Stops the job between two steps, if the script or a signal asks for it."""
 
-import os
-import sys
-import threading
-import time
 from functools import partial
 
 import torch.distributed as dist
 
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.devices.meeting import all_arrive
+from resilient.core.loop.between_steps.call_sites import CallSite
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.epochs import AlreadyReturned, Epochs
 from resilient.core.loop.extension import CallExtensions, StepHooks
@@ -21,11 +18,7 @@ _SAME_STEP_S = 2.0
 
 
 class Stopping(StepHooks):
-    """The work behind `job.stop` and `job.stop_requested` in one call of the train function.
-
-    Attributes:
-        must_stop: the script has called `job.stop`, and the job has not stopped yet.
-    """
+    """The work behind `job.stop` and `job.stop_requested` in one call of the train function."""
 
     def __init__(
         self,
@@ -35,7 +28,7 @@ class Stopping(StepHooks):
         epochs: Epochs,
         extensions: CallExtensions,
     ) -> None:
-        self.must_stop = self._has_asked_others = False
+        self._has_asked_others = False
         self._context, self._generation_context = context, generation_context
         self._steps, self._epochs, self._extensions = steps, epochs, extensions
         self._stop_place: object = None  # the value of `_place_in_loop` at the newest `stop`
@@ -48,14 +41,18 @@ class Stopping(StepHooks):
             is_requested = self._stop_poll.ask_all()
         else:
             is_requested = self._context.client.has_stop_notice
+        is_requested = self._stop_poll.may_answer() and is_requested
         self._epochs.has_told_of_stop |= is_requested
         return is_requested
 
-    def stop(self) -> None:
-        self.must_stop |= not any(extension.ignores_stop() for extension in self._extensions)
+    def stop(self, site: CallSite = ()) -> None:
+        steps, checkpoints = self._steps, self._steps.checkpoints
+        checkpoints.must_stop |= not any(one.ignores_stop() for one in self._extensions)
         self._stop_place = self._place_in_loop
-        if not self._steps.is_protected:  # no step will be committed
-            self.stop_if_due()
+        if not steps.is_protected:  # no checkpoint will be taken
+            checkpoints.stop_if_due()
+        elif steps.follows_commit(site) and checkpoints.step != steps.step and self._all_stop():
+            checkpoints.take(is_open=True)
 
     @property
     def _place_in_loop(self) -> object:
@@ -79,80 +76,58 @@ class Stopping(StepHooks):
         if (1,) in (distinct_words(own, None) if self._generation_context.has_peers else {own}):
             raise AlreadyReturned
 
-    def is_wanted(self) -> bool:
-        """Return whether this rank will stop at the next committed step."""
-        return self.must_stop or self._context.client.deferred_exit is not None
+    def needs_checkpoint(self, step: int) -> bool:
+        return self._all_stop()
 
-    def needs_commit(self, step: int) -> bool:
+    def _all_stop(self) -> bool:
         """Return whether all ranks have called `stop` in this step.
 
-        A rank that stops alone cannot commit alone, and the others may be in their next step
-        already. So it trains on, until the flag in its vote has reached them.
+        A rank that stops alone cannot take a checkpoint alone, and the others may be in their next
+        step already. So it trains on, until the flag in its vote has reached them.
         """
-        if not self.must_stop or self._has_asked_others:
+        if not self._steps.checkpoints.must_stop or self._has_asked_others:
             return False
         self._has_asked_others, place = True, self._generation_context
         if not place.has_peers:
             return True
-        store, name = group_of(None).get_group_store(), f"stop/{place.generation}/{step}"
+        store = group_of(None).get_group_store()
+        name = f"stop/{place.generation}/{self._steps.step}"
         wait = partial(self._context.wait, place.generation)
         return all_arrive(store, name, place.world_size, _SAME_STEP_S, wait)
-
-    def after_body(self) -> None:
-        self.stop_if_due()
-
-    def between_steps(self) -> None:
-        self.stop_if_due()
-
-    def stop_if_due(self) -> None:
-        """Carry out `stop`, or the exit of a signal handler. An exit without a code is a stop."""
-        if self._steps.commits.is_behind:
-            return
-        if self._steps.body.goes_on and self._steps.keeps_step_until_optimizer:
-            return  # the code after job.commit() runs first
-        deferred = self._context.client.deferred_exit
-        if deferred is not None and deferred.code:
-            self._steps.votes.wait_for_cast()
-            raise deferred
-        if self.must_stop or deferred is not None:
-            self.stop_now()
-
-    def stop_now(self) -> None:
-        self._steps.body.end()  # if the step were repeated, it would ask for the same stop again
-        self._steps.commits.request_stop()
-        self._context.client.wait_abort(self._generation_context.generation, threading.TIMEOUT_MAX)
-        self._steps.check()
-        sys.exit(os.EX_TEMPFAIL)  # there is no agent
 
 
 class _StopPoll:
     """Gives all ranks the same answer to `job.stop_requested`.
 
     If the script asks once in each step, the ranks send a message only after one of them has raised
-    the flag of its vote. All ranks know this two votes later. A stop has no time for two slow
-    steps, so such a step raises the flag, too.
+    the flag of its vote. A stop has no time for that if the steps are slow.
     """
 
-    SLOW_SHARE = 0.1
-    """A step is slow if it takes more than this part of the grace period."""
-
     def __init__(self, context: ProcessContext, steps: Steps) -> None:
-        self._client, self._steps = context.client, steps
-        self._step, self._asked_s, self._is_slow = steps.step, time.monotonic(), True
-        self._slow_s = self.SLOW_SHARE * context.grace_s
+        client, self._steps = context.client, steps
+        self._client, self._step, self._answered_step = client, steps.step, steps.step
         self._num_usual = 0  # questions in a row that came one step after a no
         self._client.ask_for_stop_notice(always=True)
-        steps.votes.flags.append(lambda: self._is_slow or self._client.has_stop_notice)
+        steps.checkpoints.wishes.append(lambda: client.has_stop_notice)
 
     def ask_all(self) -> bool:
         """Return whether any rank has a notice. Collective."""
-        step, now_s = self._steps.step, time.monotonic()
-        self._num_usual = self._num_usual + 1 if step == self._step + 1 else 0
-        self._is_slow = now_s - self._asked_s > self._slow_s
-        self._step, self._asked_s = step, now_s
-        if self._num_usual > 2 and not self._steps.votes.was_flagged:
+        steps = self._steps
+        self._num_usual = self._num_usual + 1 if steps.step == self._step + 1 else 0
+        self._step = steps.step
+        if self._num_usual > 2 and not (steps.votes.is_flagged or steps.checkpoints.is_slow):
             return False
         (has_notice,) = reduce_words([self._client.has_stop_notice], maxima, None)
         if has_notice:
             self._num_usual = 0
         return bool(has_notice)
+
+    def may_answer(self) -> bool:
+        """Return False if the script must make further steps, until one has a checkpoint.
+
+        A loop without a protected loader may have drawn its next batch before it asks.
+        """
+        steps = self._steps
+        has_moved, self._answered_step = steps.step != self._answered_step, steps.step
+        is_behind = steps.is_protected and steps.checkpoints.step != steps.step
+        return not (has_moved and is_behind) or steps.has_loaders or steps.is_made

@@ -5,13 +5,12 @@ Each of them uses only those above it. Their methods are called from the trainin
     closures.py     finds the moment at which an optimizer begins to change the state
     names.py        finds the names under which an export writes the tensors
     context.py      knows the rank, its peers and its options
-    live.py         keeps the last committed step, and knows whether it is intact
+    live.py         reads the state for a checkpoint, and knows whether it is intact
     settings.py     reads and writes the hyperparameters
     changes.py      keeps what a script has changed since the start that wrote its checkpoint
     replay.py       undoes the effects of code that runs again after a fault
     result.py       sets the result of a training aside
     memory.py       makes the memory checkpoints
-    sections.py     adds the changes of a section to the committed step
     sources.py      lists and opens the copies that this process can give
     replicas.py     finds out whether the ranks have the same state
     resumption.py   loads the resume point into the objects of a new generation

@@ -16,7 +16,6 @@ from resilient.core.state.extension import StateExtensions
 from resilient.core.state.gather import Combine, distinct_words, maxima, reduce_words
 from resilient.core.state.moving.holders import ShardMap, whole
 from resilient.core.state.moving.restore import RankOptions
-from resilient.core.state.verdict import Verdict
 
 if TYPE_CHECKING:
     from resilient.core.state.committed_step.names import FindModels
@@ -36,9 +35,10 @@ class RankContext:
         extensions: those of the state.
         needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
-        local_group: is set if groups of ranks train on their own between two commits. It is a
+        local_group: is set if groups of ranks train on their own between two steps. It is a
             number that the ranks with the same optimizer state share.
-        has_own_comparison: an extension compares the replicas, and asks for each checkpoint.
+        verify_every: the value of `--verify-every`, or 0. Only its multiples may be copied, and a
+            difference between replicas counts as a fault.
         find_models: see `Adapter.find_models`.
         group: returns the process group of all ranks, or None. It is a weak reference, because the
             group must not outlive its generation.
@@ -50,9 +50,6 @@ class RankContext:
         own_axes: the axes of `mesh=`, on which the script keeps its replicas equal by itself.
             None: the job keeps them equal, if it has a mesh.
         first_public_step: nothing of an earlier step may leave this process.
-        verdict: the newest verdict on which the values of this rank depend, or None if all is
-            confirmed. The loop sets it, and `Protected.settle` clears a good one.
-        settle: is `Steps.settle` while the loop runs. The parts call it before a step leaves them.
     """
 
     page: Page | None
@@ -62,7 +59,7 @@ class RankContext:
     extensions: StateExtensions = field(default_factory=StateExtensions)
     needs_first_weights: bool | None = None
     local_group: int | None = None
-    has_own_comparison: bool = False
+    verify_every: int = 0
     find_models: FindModels = lambda module, keys: {}
     # The current generation.
     resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
@@ -77,15 +74,12 @@ class RankContext:
     lone_shard: int | None = 0
     own_axes: Axes | None = None
     first_public_step: int = 0
-    verdict: Verdict | None = None
-    settle: Callable[[], None] = _nothing
 
     def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
         """Take a place in a new generation."""
         self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
         self.group = _nothing if group is None else weakref.ref(group)
         self.first_public_step = resume_point.first_public_step
-        self.verdict = None
 
     def may_publish(self, step: int) -> bool:
         """Return whether anything of this step may leave the process, as a record or as a copy.
@@ -95,8 +89,15 @@ class RankContext:
         """
         return step >= self.first_public_step
 
+    def may_copy(self, step: int) -> bool:
+        """Return whether a checkpoint of this step may be copied. All ranks agree.
+
+        After a mismatch, `--verify-every` returns to a verified step, whose copy must stay.
+        """
+        return self.may_publish(step) and step % (self.verify_every or 1) == 0
+
     def release(self) -> None:
-        self.group = self.settle = _nothing
+        self.group = _nothing
 
     def own_options(self, copy_every: int | None, needs_first_weights: bool) -> RankOptions:
         """Return the options of this process, for the other ranks."""
@@ -112,8 +113,6 @@ class RankContext:
         self.options = options
         self.needs_first_weights = any(of_rank.needs_first_weights for of_rank in options)
         self.extensions.agree(of_rank.of_extensions for of_rank in options)
-        extensions = self.extensions.each
-        self.has_own_comparison = any(extension.compares_replicas() for extension in extensions)
 
     def divide(self, shard_map: ShardMap) -> None:
         """Note the shards of each rank."""

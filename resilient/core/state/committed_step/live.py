@@ -1,31 +1,26 @@
-"""Keeps the last committed step of the objects with which the script trains.
+"""Reads the state of the objects with which the script trains, for a checkpoint.
 
-The tensor state (parameters and optimizer state) is kept by reference; see committed.py. Its only
-copy is the memory checkpoint, except with `keeps_copy`. The metadata, such as buffers, schedulers
-and the position in the data, is copied at each commit. The small state that may differ between the
-ranks is kept for each rank; see rank_state.py.
-
-While the host does not know the verdict of a step, the commit before stays, too; see `settle`.
+The tensor state (parameters and optimizer state) is read by reference; see committed.py. The
+metadata, such as buffers, schedulers and the position in the data, is copied. The small state that
+may differ between the ranks is read for each rank; see rank_state.py.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import cache
 from itertools import compress
 from operator import is_
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 from msgspec import structs
 from torch import Tensor
-from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core import on_demand
 from resilient.core.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.core.state.committed import PARAMETERS, CommittedState, KnownWrites
 from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.late_writes import LateWrites
 from resilient.core.state.copies.frozen import FrozenParameters
 from resilient.core.state.encoding import contents_of, encode
 from resilient.core.state.fingerprint import checksum, digest_of, hash_of
@@ -36,9 +31,12 @@ from resilient.core.state.objects.shard import derived_checksums
 from resilient.core.state.owners import object_of
 from resilient.core.state.parts import Hashes, Part, as_part, in_component
 from resilient.core.state.small_state.rank_state import RankSnapshot, RankState, is_comparison_due
-from resilient.core.state.small_state.record import RankRecord, StateDigest, num_sections_in
-from resilient.core.state.snapshot import KINDS, BufferCopies, StateSnapshot, Tensors, local_of
-from resilient.core.state.verdict import Verdict
+from resilient.core.state.small_state.record import (
+    StateDigest,
+    num_sections_in,
+    record_of,
+)
+from resilient.core.state.snapshot import KINDS, BufferCopies, StateSnapshot, Tensors
 from resilient.core.state.watch import WriteWatch
 from resilient.core.torch_private.tensors import (
     is_dtensor,
@@ -47,7 +45,7 @@ from resilient.core.torch_private.tensors import (
     scale_of,
     version_of,
 )
-from resilient.errors import CheckpointMissing, ConfigError
+from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
     from resilient.core.state.committed_step import names as export_names
@@ -61,29 +59,19 @@ FIRST_STEPS = 2
 modules create their tensors in these steps."""
 
 
-class _OpenStep(NamedTuple):
-    """A step that has begun to change the state, and whose verdict the host has not read.
-
-    Attributes:
-        before: the commit to which a bad verdict returns. None: no gate has protected it.
-    """
-
-    verdict: Verdict
-    before: CommittedState | None
-
-
 class LiveState:
-    """The protected objects, and their state at the last commit.
+    """The protected objects, and their state at the newest checkpoint.
 
     Attributes:
-        committed: the last committed step, which is kept between two generations, or None.
+        committed: that state, which is kept between two generations, or None.
         placements: the placement of each shard with which this process has trained last. The main
             shard comes first.
         rank_state, records, fields: the small state of this rank, and two of its parts.
         registry: the objects of the current generation. It is None between two generations.
-        num_commits: in the current generation.
-        is_behind: the script has made steps since `committed`, which were only counted.
-        withheld_step: the step whose update the gate has withheld in the last generation, or -1.
+        step, num_sections: the version of the state that the objects have; see `Version`.
+        num_steps: the steps that have ended in the current generation.
+        has_read: the state was read since the restore.
+        is_copied: the ranks have begun a memory checkpoint of `committed`.
     """
 
     def __init__(self, context: RankContext, rank_state: RankState) -> None:
@@ -99,11 +87,9 @@ class LiveState:
         self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
         # The current generation.
         self.registry: ProtectedObjects | None = None
-        self.num_commits, self.withheld_step, self.is_behind = 0, -1, False
-        self._open: _OpenStep | None = None
-        self._gate: Verdict | None = None  # of the newest update that had one
-        self._late_writes: LateWrites | None = None
-        self._num_stepped = 0  # optimizer steps since the last commit
+        self.step = self.num_sections = self.num_steps = 0
+        self.has_read = self.is_copied = False
+        self._num_stepped = 0  # optimizer steps in the step in progress
         self._scalers_seen: list[Any] = []
         self._states: Tensors = {}  # of all optimizers
         self._state_sources: list[Tensors] = []  # of each optimizer
@@ -119,23 +105,32 @@ class LiveState:
         """Begin to keep the objects, which now have the state of the resume point.
 
         Args:
-            hashes: see `Part`. The next look then also shows whether the restore was faithful.
+            hashes: see `Part`. The next `verify` then also shows whether the restore was faithful.
         """
-        self.registry, self.placements, self.num_commits = registry, placements, 0
-        self._open, self.withheld_step = None, -1
-        self._late_writes = LateWrites(registry, self.known_writes)
+        self.registry, self.placements, self.step, self.num_steps = registry, placements, step, 0
         self._keep_names()
         registry.begin_scales()
         if registry.parameters and not registry.hooked:
             self.known_writes.learn(early=PARAMETERS)  # no hook shows the steps
-        # If such a look has failed before, a hook of the script may write while it is restored.
+        # If such a check has failed before, a hook of the script may write while it is restored.
         hashes = {} if self.known_writes.before_batches else hashes
-        self._record(step, self.rank_state.read_restored(), hashes)
+        of_rank = self.rank_state.read_restored()
+        self.committed = self.read(of_rank, hashes=hashes)
+        self.committed.is_confirmed, self.num_sections = True, of_rank.record.num_sections
+        self.has_read = self.is_copied = False
+        self._num_stepped = 0
+        self.accept_scalers()
+        self.show_shards()
+
+    def show_shards(self) -> None:
+        """Tell the agent which shards this rank has."""
+        if self._context.page is not None:
+            shards = [placement.shard for placement in self.placements]
+            self._context.page.set_shards(shards, self.placement.num_shards)
 
     def release(self) -> None:
         """Forget the objects, but keep the committed step."""
         self.registry, self._states, self._state_sources = None, {}, []
-        self._late_writes, self.is_behind = None, False
 
     # ------------------------------------------------------------ the committed step
 
@@ -146,32 +141,18 @@ class LiveState:
 
     @property
     def keeps_copy(self) -> bool:
-        """Whether each commit copies the tensor state to host memory, because the script changes it
+        """Whether each read copies the tensor state to host memory, because the script changes it
         all through a step."""
         return self._context.local_group is not None
 
     def has_step(self, step: int) -> bool:
-        """Return whether this process has a step, as far as is known without `look`."""
+        """Return whether this process has a step, as far as is known without `verify`."""
         committed = self.committed
         return committed is not None and committed.step == step and not committed.is_dirty
 
-    def look(self) -> bool:
-        """Return whether the committed step is intact; see `CommittedState.look`."""
-        return self.committed is not None and self.committed.look()
-
-    def snapshot(self, step: int) -> StateSnapshot:
-        """Return the state of a step by reference.
-
-        Raises:
-            CheckpointMissing: this process does not have it.
-        """
-        if self.is_provisional:
-            self._context.settle()  # each checkpoint and each transfer takes its state from here
-        if self.committed is None or not self.has_step(step):
-            raise CheckpointMissing(
-                f"rank {self._context.rank} does not have the state of step {step}", step=step
-            )
-        return self.committed.snapshot
+    def verify(self) -> bool:
+        """Return whether the committed step is intact; see `CommittedState.verify`."""
+        return self.committed is not None and self.committed.verify()
 
     def part_of(self, snapshot: StateSnapshot, shard: int) -> Part:
         """Return one of the shards in a snapshot of this process as a part."""
@@ -189,7 +170,7 @@ class LiveState:
             return snapshot
         placement, known = self.manifest_of(shard).placement, self._tests.get(shard)
         if known is None or known[0] is not placement or known[1] is not snapshot.entries:
-            # This may run in each step, so no Python code runs for a name that was seen before.
+            # No Python code runs for a name that was seen before.
             test = in_component(placement, snapshot.entries)
             cached = cache(test)
             known = self._tests[shard] = placement, snapshot.entries, cached
@@ -209,13 +190,10 @@ class LiveState:
         version = snapshot.step, source, num_sections_in(snapshot.metadata)
         return {placement.shard: placement.state_copy(*version) for placement in self.placements}
 
-    def part_to_store(self, step: int, shard: int) -> Part:
-        """Return a shard for a checkpoint, which keeps the frozen parameters apart.
-
-        Raises:
-            CheckpointMissing: this process does not have the step.
-        """
-        return self.frozen.identify(self.part_of(self.snapshot(step), shard))
+    def part_to_store(self, shard: int) -> Part:
+        """Return a shard for a checkpoint, which keeps the frozen parameters apart."""
+        assert self.committed is not None
+        return self.frozen.identify(self.part_of(self.committed.snapshot, shard))
 
     def tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""
@@ -251,66 +229,12 @@ class LiveState:
         committed = self.committed
         return committed is None or not committed.watch.written(committed.tensors(PARAMETERS))
 
-    def distrust(self, storages: Set[StorageWeakRef]) -> None:
-        """Give up the state if it has one of these storages, which an aborted collective may have
-        written."""
-        if self.committed is not None and storages:
-            tensors = map(local_of, self.committed.tensors().values())
-            self.committed.is_dirty |= any(
-                StorageWeakRef(t.untyped_storage()) in storages for t in tensors
-            )
-
-    # ------------------------------------------------------------ the provisional commit
-
-    @property
-    def may_gate(self) -> bool:
-        """Whether the step in progress may go on before its verdict, if its optimizers are gated.
-
-        This predicts that nothing else writes to the tensor state. If that is wrong, a fault needs
-        a checkpoint. Steps whose numbers the job reads anyway wait for their verdicts.
-        """
-        context, committed, late_writes = self._context, self.committed, self._late_writes
-        if committed is None or late_writes is None or self.num_commits < FIRST_STEPS:
-            return False
-        if (
-            late_writes.are_possible_in(committed.step)
-            or self.known_writes.early
-            or self.keeps_copy
-        ):
-            return False
-        waits = any(other.waits_for_verdict(committed.step) for other in context.extensions.each)
-        if waits or not context.may_publish(committed.step):
-            return False
-        return context.memory_checkpoints is not None and context.memory_checkpoints.has_checkpoint
-
-    @property
-    def is_provisional(self) -> bool:
-        """Whether `committed` depends on a verdict that `settle` has not read."""
-        return self._open is not None and self._open.before is not self.committed
-
-    def settle(self) -> None:
-        """Wait for the verdict of the newest step, and take the step back if it is bad.
-
-        The commit before then counts again, also if the step has not come to its own commit. The
-        next `look` shows whether only gated optimizers have written since then.
-        """
-        if (step := self._open) is None:
-            return
-        is_good, self._open = step.verdict.wait(), None
-        if is_good or self.committed is None:
-            return
-        self.committed.is_dirty = True
-        # A later vote may have failed after the gate has let the update pass.
-        if step.before is not None and self._gate is not None and not self._gate.wait():
-            self.committed, self.withheld_step = step.before, step.before.step + 1
-            self.committed.is_dirty = False
-
     # ------------------------------------------------------------ the step in progress
 
     @property
     def stepped(self) -> bool:
-        """Whether an optimizer has stepped since the last commit, or a gradient scaler has skipped
-        its step. With `keeps_copy`, this does not matter, and is always False."""
+        """Whether an optimizer has stepped in the step in progress, or a gradient scaler has
+        skipped it. With `keeps_copy`, this does not matter, and is always False."""
         return not self.keeps_copy and (self._num_stepped > 0 or self._scalers_moved())
 
     def has_gradients(self) -> bool:
@@ -318,35 +242,24 @@ class LiveState:
         optimizers = self.registry.optimizers if self.registry is not None else ()
         return any(param.grad is not None for entry in optimizers for param in entry.params)
 
+    @property
+    def lasts_until_optimizer(self) -> bool:
+        """Whether the script is known to write to the tensor state only with its optimizers."""
+        return self.keeps_copy or not self.known_writes.early
+
     def begin_change(self) -> None:
         """Note that the tensor state is about to change."""
-        context = self._context
-        if self.is_behind:
-            return
-        if self.is_provisional:  # usually, the vote of this step has done this
-            context.settle()
-        if self._late_writes is not None:
-            self._late_writes.end()
-        context.wait_for_copies()
         committed = self.committed
-        if committed is None or committed.is_dirty or self.keeps_copy:
+        if committed is None or committed.is_dirty:
             return
-        looks = self._looks_for_early_writes(committed)
-        if self._late_writes is not None:
-            self._late_writes.looks_closely = looks
-            self._late_writes.look(committed, is_first=self.num_commits < FIRST_STEPS)
-        if looks and not committed.look():
+        self._context.wait_for_copies()
+        if self.keeps_copy:
+            return
+        if self._may_learn_early_writes(committed) and not committed.verify():
             self.known_writes.learn(early=PARAMETERS)
-            if context.rank == 0:  # the other ranks run the same script
-                context.note(
-                    "parameters are changed before optimizer.step(), so a fault after this change "
-                    "repeats the steps since the latest memory checkpoint"
-                )
-        elif context.verdict is not None:
-            self._open, self._gate = _OpenStep(context.verdict, committed), context.verdict
         committed.is_dirty = True
 
-    def _looks_for_early_writes(self, committed: CommittedState) -> bool:
+    def _may_learn_early_writes(self, committed: CommittedState) -> bool:
         """Return whether to find out if this step has changed the state before its optimizer.
 
         This only serves `KnownWrites`, and reads the state once more. So it happens in the first
@@ -358,19 +271,18 @@ class LiveState:
         first_step = 0 if resumed.kind is ResumeKind.MEMORY else resumed.step
         return step - first_step < FIRST_STEPS or (step > resumed.step and is_comparison_due(step))
 
-    def count_step(self, *_: Any) -> None:
+    def note_update(self, *_: Any) -> None:
         """Note that an optimizer has stepped. This is its hook."""
         self._num_stepped += 1
-        if self._late_writes is not None and not self.is_behind:
-            self._late_writes.begin()
 
-    def pass_step(self) -> None:
-        """End a step without a commit. `begin_change` must have preceded this."""
-        self.is_behind, self._num_stepped = True, 0
+    def count_step(self, step: int) -> None:
+        """Note that this step has ended. `begin_change` must have preceded this."""
+        self.step, self.num_sections, self._num_stepped = step, 0, 0
+        self.num_steps += 1
         self.accept_scalers()
 
     def _scalers_moved(self) -> bool:
-        """Return whether a gradient scaler was updated since the last commit."""
+        """Return whether a gradient scaler was updated in the step in progress."""
         registry = self.registry
         if registry is None or not registry.scalers:
             return False
@@ -387,44 +299,43 @@ class LiveState:
 
     # ------------------------------------------------------------ reading the objects
 
-    def commit(self, step: int, *, is_last: bool) -> StateSnapshot:
-        """Record the current state as that of `step` committed steps, and return it.
+    def read_step(self, *, is_last: bool) -> CommittedState:
+        """Return the state of the step that has ended, in the memory of the committed state.
 
         Args:
             is_last: the train function has returned.
         """
-        assert self.registry is not None
-        if self.num_commits < FIRST_STEPS or self.registry.is_outdated():
-            self._context.settle()  # the commit before has other names
+        assert self.registry is not None and self.committed is not None
+        if self.num_steps <= FIRST_STEPS or self.registry.is_outdated():
             # A script may merge its adapters after the training, or assign its best weights.
             with suppress(ConfigError) if is_last else nullcontext():
-                self._look_again()
-        self.num_commits += 1
-        if (verdict := self._context.verdict) is not None:
-            self._open = _OpenStep(verdict, self._open.before if self._open else None)
-        of_rank = self.rank_state.read(0, step=step)
-        state = self._record(step, of_rank)
-        self.store_record(step, self.add_digest(state, of_rank))
-        return state.snapshot
+                self._find_new_parts()
+        is_new, self.committed.is_dirty = self.committed.step != self.step, True
+        self._context.wait_for_copies()
+        of_rank = self.rank_state.read(self.num_sections, step=self.step if is_new else None)
+        state = self.read(of_rank)
+        self._add_digest(state, of_rank)
+        self.has_read, self.is_copied = True, False
+        return state
 
-    def store_record(self, step: int, record: RankRecord) -> None:
+    def store_record(self) -> None:
+        """Keep the small state of this rank for the committed step, here and on the next node."""
+        assert self.committed is not None
+        record, step = record_of(self.committed.snapshot.metadata.record), self.committed.step
         self.records.store(self.placement.state_copy(step, "memory", record.num_sections), record)
 
     @property
     def takes_digests(self) -> bool:
         """Whether the job has replicas, and nothing else looks after their differences."""
         has_replicas = self.placement.main.num_shards < self._context.world_size
-        return has_replicas and not (self.keeps_copy or self._context.has_own_comparison)
+        return has_replicas and not (self.keeps_copy or self._context.verify_every)
 
-    def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> RankRecord:
-        """Put a digest of the state that replicas share into its record, and return this record.
-
-        See replicas.py. The state must have come from `read` just now.
-        """
+    def _add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> None:
+        """Put a digest of the state that replicas share into its record; see replicas.py."""
         snapshot = state.snapshot
         record, metadata = of_rank.record, snapshot.metadata
         if not self.takes_digests:
-            return record
+            return
         owned = self.placement.owned_names
         large = self.fields.large_buffers(owned)
         large |= {key: one for key, one in of_rank.tensors.items() if object_of(key) not in owned}
@@ -445,15 +356,14 @@ class LiveState:
         digests = (StateDigest(snapshot.step, record.num_sections, digest),)
         record = structs.replace(record, digests=digests)
         snapshot.metadata = structs.replace(metadata, record=encode(record))
-        return record
 
     def follow_modules(self) -> None:
-        """Find the parts of the modules that the script has replaced since the last commit."""
+        """Find the parts of the modules that the script has replaced since the last read."""
         if self.registry is not None and self.registry.has_new_parts():
-            with suppress(ConfigError):  # the next commit refuses this, if the training goes on
-                self._look_again()
+            with suppress(ConfigError):  # the next checkpoint refuses this, if the training goes on
+                self._find_new_parts()
 
-    def _look_again(self) -> None:
+    def _find_new_parts(self) -> None:
         """Also protect the parts and the parameter groups that were created after `protect()`.
 
         Raises:
@@ -471,7 +381,7 @@ class LiveState:
             or fresh.parameters.keys() != old.parameters.keys()
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
-            self.registry, self._late_writes = fresh, LateWrites(fresh, self.known_writes)
+            self.registry = fresh
             self.fields.follow_modules(fresh.replicated())
             self._keep_names()
 
@@ -484,32 +394,14 @@ class LiveState:
                 self._names, self.registry, self._context.find_models
             )
 
-    def _record(
-        self, step: int, of_rank: RankSnapshot, hashes: Hashes | None = None
-    ) -> CommittedState:
-        """Record the current state as that of a step, and return it. See `read`."""
-        assert self.registry is not None
-        self.committed = self.read(step, of_rank, hashes=hashes)
-        self._num_stepped, self._scalers_seen = 0, _scaler_marks(self.registry)
-        self.is_behind = False
-        if self._context.page is not None:
-            shards = [placement.shard for placement in self.placements]
-            self._context.page.set_shards(shards, self.placement.num_shards)
-        return self.committed
-
     def read(
-        self,
-        step: int,
-        of_rank: RankSnapshot,
-        *,
-        is_apart: bool = False,
-        hashes: Hashes | None = None,
+        self, of_rank: RankSnapshot, *, is_apart: bool = False, hashes: Hashes | None = None
     ) -> CommittedState:
-        """Return the current state as that of a step.
+        """Return the current state.
 
         Args:
             of_rank: the result of `RankState.read`.
-            is_apart: the state of the last commit must stay valid, so its memory is not used.
+            is_apart: the committed state must stay valid, so its memory is not used.
             hashes: see `WriteWatch`.
         """
         registry = self.registry
@@ -531,7 +423,7 @@ class LiveState:
             old = {} if is_apart else self.tensors()
             parameters, states = host_copies(parameters, old), host_copies(states, old)
         tensors = parameters, buffers, states, others
-        snapshot = StateSnapshot(step, metadata, *tensors, self._entries)
+        snapshot = StateSnapshot(self.step, metadata, *tensors, self._entries)
         return CommittedState(snapshot, WriteWatch(parameters | states, hashes=hashes))
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:

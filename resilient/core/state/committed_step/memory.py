@@ -1,6 +1,6 @@
-"""Lets the ranks agree on each memory checkpoint, and gives it the committed step.
+"""Lets the ranks agree on each memory checkpoint, and gives it the state that was read for it.
 
-`MemoryCheckpoints` has the schedule, the slots, and the threads that copy.
+`MemoryCheckpoints` has the schedule, the slots, and the copies in progress.
 """
 
 import time
@@ -9,69 +9,44 @@ from functools import partial
 
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.protocol.setbacks import CopyInterval
-from resilient.core.state.committed import CommittedState
 from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import FIRST_STEPS, LiveState
-from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.copies.part_files import estimate_bytes
 from resilient.core.state.copies.schedule import Readiness
-from resilient.core.state.extension import CopyCheck
 from resilient.core.state.gather import gather
 
 POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 
 
 class MemorySaver:
-    """Writes committed steps to the memory of the node."""
+    """Copies the state of a checkpoint to the memory of the node.
+
+    Attributes:
+        step: that of the newest copy on which the ranks have agreed in this generation, or -1.
+    """
 
     def __init__(self, context: RankContext, live: LiveState) -> None:
-        self._context = context
-        self._live = live
-        self._newest_step = -1  # the newest step with a memory checkpoint in this generation
-        self._agreed_step = -1  # the same without the copies for the disk
+        self._context, self._live = context, live
+        self._checkpoints = context.memory_checkpoints
+        self.step = -1
+        self._begun: set[int] = set()  # the shards of this rank whose newest state is being copied
+        self._is_replaced = False  # the copy of `step` was discarded, and begins again
+        self._is_restoring = False  # so the script has not run since the state was read
 
     @property
     def is_on(self) -> bool:
         """Whether the ranks make memory checkpoints now."""
-        checkpoints = self._context.memory_checkpoints
-        return checkpoints is not None and checkpoints.is_on
-
-    @property
-    def is_reliable(self) -> bool:
-        """Whether checkpoints are on, and this node has not freed its own. Nodes may differ."""
-        checkpoints = self._context.memory_checkpoints
-        return checkpoints is not None and checkpoints.is_on and not checkpoints.is_given_up
+        return self._checkpoints is not None and self._checkpoints.is_on
 
     def is_due(self, step: int) -> bool:
-        """Return whether `checkpoint` may copy this step. The answer is the same on all ranks."""
-        checkpoints = self._context.memory_checkpoints
-        return checkpoints is not None and checkpoints.is_due(step)
+        """Return whether the interval asks for a copy. The answer is the same on all ranks."""
+        checkpoints = self._checkpoints
+        return checkpoints is not None and checkpoints.is_due(step) and self._context.may_copy(step)
 
     @property
     def choice(self) -> CopyInterval | None:
         """See `MemorySchedule.choice`."""
-        checkpoints = self._context.memory_checkpoints
-        return None if checkpoints is None else checkpoints.schedule.choice
-
-    @property
-    def has_checkpoint(self) -> bool:
-        """See `MemoryCheckpoints.has_checkpoint`."""
-        checkpoints = self._context.memory_checkpoints
-        return checkpoints is not None and checkpoints.has_checkpoint
-
-    @property
-    def newest_step(self) -> int:
-        """The newest step with a memory checkpoint in this generation, or -1."""
-        return self._agreed_step
-
-    def has_begun(self, step: int) -> bool:
-        """Return whether the newest memory checkpoint is of this step."""
-        return self._newest_step == step
-
-    def stop(self) -> None:
-        """Stop making copies, because the tensors are about to be overwritten."""
-        if self._context.memory_checkpoints is not None:
-            self._context.memory_checkpoints.stop()
+        return None if self._checkpoints is None else self._checkpoints.schedule.choice
 
     def enter(self, generation: int, step: int) -> None:
         """Prepare the memory checkpoints from this step on, after `RankContext.divide`.
@@ -79,190 +54,113 @@ class MemorySaver:
         They are on only if every rank has them.
         """
         context = self._context
-        if (checkpoints := context.memory_checkpoints) is None:
+        if self._checkpoints is None:
             return
         options, rank, places = context.options, context.rank, context.places
         every = _common_interval([of_rank.checkpoint_every for of_rank in options])
         copy_every = _common_interval([of_rank.copy_every for of_rank in options])
-        racks = [of_rank.rack for of_rank in options]
-        faults = context.resume_point.faults
-        if context.has_own_comparison and every:
-            # With an interval of 1, each call of `checkpoint` makes a checkpoint.
+        racks, faults = [of_rank.rack for of_rank in options], context.resume_point.faults
+        if context.verify_every and every:  # each verified step gets a copy
             step, every, copy_every = step - 1, 1, int(copy_every != 0)
-        checkpoints.enter(step, every, rank, places, generation, copy_every, racks, faults)
-        self._newest_step = self._agreed_step = -1
+        self._checkpoints.enter(step, every, rank, places, generation, copy_every, racks, faults)
+        self.step, self._begun = -1, set()
+        self._is_replaced = self._is_restoring = False
 
-    def begin(self, needed: ResumePoint | None) -> None:
+    def copy_restored(self, needed: ResumePoint | None) -> None:
         """Make a memory checkpoint now if a single fault would lose a shard. Collective.
 
         Args:
             needed: see `MemoryCheckpoints.keep_best`.
         """
-        checkpoints, group = self._context.memory_checkpoints, self._context.group()
-        if self._live.placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
-            of_all, sharding_id = partial(gather, group=group), self._live.placement.sharding_id
-            checkpoints.keep_best(of_all, needed, sharding_id)
-            self.checkpoint()
+        checkpoints, placement = self._checkpoints, self._live.placement
+        if placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
+            of_all = partial(gather, group=self._context.group())
+            checkpoints.keep_best(of_all, needed, placement.sharding_id)
+            self._is_restoring = True
+            self.copy(is_wanted=False)
+            self._is_restoring = False
 
-    def _to_copy(self) -> CommittedState | None:
-        """Return the committed state, if it may become a checkpoint."""
+    def discard(self) -> None:
+        """Drop a copy that is not confirmed, because the state is about to be read again."""
         committed = self._live.committed
-        if committed is None or self._live.is_behind:
-            return None
-        return committed if self._context.may_publish(committed.step) else None
+        if self._checkpoints is not None and committed is not None and not committed.is_confirmed:
+            self._checkpoints.discard()
+            self._is_replaced = self.step == committed.step
+        self._begun = set()
 
-    def note_step(self, step: int) -> None:
-        """Measure the step that has just ended. This waits for no device and for no rank."""
+    def copy(self, *, is_wanted: bool, waits: bool = False) -> None:
+        """Begin to copy the state that was read last, if it is time. Collective.
 
-    def note_commit_time(self, commit_s: float) -> None:
-        """Do nothing."""
+        Args:
+            is_wanted: also if it is not time, unless the slots or the copy before are not ready.
+            waits: the training then waits until they are.
+        """
+        checkpoints, live = self._checkpoints, self._live
+        if checkpoints is None or live.committed is None:
+            return
+        snapshot, step = live.committed.snapshot, live.committed.step
+        if not self._context.may_copy(step):
+            return
+        if self.step == step and self._is_replaced:
+            self._begin_all()
+        elif self.step == step and live.placement.num_shards == 1 and not live.is_copied:
+            self.step = -1  # with shards, a fault could leave only some with the new version
+        shards = [placement.shard for placement in live.placements]
+        while checkpoints.is_due(step) or (is_wanted and self.is_on and self.step != step):
+            sizes = {shard: estimate_bytes(live.share_of(snapshot, shard)) for shard in shards}
+            words = self._context.reduce(checkpoints.report(step, sizes), Readiness.combine)
+            is_extra, is_wanted = is_wanted and self.step != step, waits
+            if checkpoints.agree(step, Readiness(*words), is_extra=is_extra):
+                self.step = step
+                self._begin_all()
+            elif waits or checkpoints.is_due(step):
+                self._context.progress()
+                time.sleep(POLL_S)
 
-    def begin_training(self) -> None:
-        """Begin to give up checkpoints under memory pressure. Call this after the restore."""
-        if self._context.memory_checkpoints is not None:
-            self._context.memory_checkpoints.begin_training()
+    def _begin_all(self) -> None:
+        assert self._checkpoints is not None
+        self._is_replaced, self._live.is_copied = False, True
+        shards = self._checkpoints.shards if self._checkpoints.can_write else []
+        self.begin({shard: None for shard in shards if shard not in self._begun})
 
-    def keep_budget(self) -> None:
-        """Give up the memory checkpoints for which the node has no room any more, now and until
-        `end_training`. Call this after each commit."""
-        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
-        if checkpoints is not None and committed is not None:
-            checkpoints.keep_budget(committed.step)
+    def begin(self, requests: Mapping[int, bytes | None]) -> list[int]:
+        """Begin to copy these shards of this rank, and return those that have found a slot.
+
+        Args:
+            requests: tell the writer process where to store each. None: it stays in memory.
+        """
+        checkpoints, live = self._checkpoints, self._live
+        if checkpoints is None or (committed := live.committed) is None:
+            return []
+        if requests and committed.is_confirmed and not (self._is_restoring or committed.verify()):
+            return []
+        labels, begun = live.labels_of(committed.snapshot, "memory"), []
+        for shard, request in requests.items():
+            part = live.part_to_store(shard)
+            checks = self._context.extensions.check_copy(part)
+            # With shards, a copy for the disk has a slot of its own, and only some nodes make it.
+            is_kept = request is None or live.placement.num_shards == 1
+            if checkpoints.begin(
+                labels[shard], part, request, watch=committed.watch, is_kept=is_kept, checks=checks
+            ):
+                begun.append(shard)
+                self._begun.update([shard] * is_kept)
+        if not live.lasts_until_optimizer:
+            checkpoints.wait_for_copies()
+        if committed.is_confirmed:
+            checkpoints.confirm()
+        return begun
+
+    def note_cost(self, seconds: float) -> None:
+        """Note the time that the training has spent on the newest checkpoint, if it has a copy."""
+        if self._checkpoints is not None and self._live.is_copied:
+            self._checkpoints.note_cost(seconds)
 
     def end_training(self) -> None:
         """Give up no further checkpoint, because a recovery may count on it from now on."""
-        if self._context.memory_checkpoints is not None:
-            self._context.memory_checkpoints.end_watch()
-
-    def finish(self) -> None:
-        """Complete the copies in progress, because the train function has returned."""
-        if self._context.memory_checkpoints is not None:
-            self._context.memory_checkpoints.finish()
-
-    def checkpoint(self) -> None:
-        """Write the committed step to the memory of the node, if it is time. Collective."""
-        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
-        if checkpoints is None or committed is None:
-            return
-        while checkpoints.is_due(committed.step):
-            if not self._agree_on_checkpoint(checkpoints, committed) and checkpoints.is_due(
-                committed.step
-            ):
-                self._context.progress()
-                time.sleep(POLL_S)
-
-    def checkpoint_if_ready(self) -> None:
-        """Write the committed step to the memory of the node, unless the previous copy is still on
-        its way. The training waits only until the slots have their memory. Collective."""
-        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
-        if checkpoints is None or committed is None:
-            return
-        while checkpoints.is_on and self._newest_step != committed.step:
-            self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
-            if not checkpoints.schedule.is_preparing:
-                return
-            self._context.progress()
-            time.sleep(POLL_S)
-
-    def checkpoint_now(self) -> None:
-        """Write the committed step to the memory of the node, even if the training must wait for
-        the memory or for the copy before. Collective. The extensions must allow a copy."""
-        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
-        while checkpoints and committed and self.is_on and self._agreed_step != committed.step:
-            if not self._agree_on_checkpoint(checkpoints, committed, is_extra=True):
-                self._context.progress()
-                time.sleep(POLL_S)
-
-    def _agree_on_checkpoint(
-        self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
-    ) -> bool:
-        """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
-        live, snapshot = self._live, committed.snapshot
-        shards = [placement.shard for placement in live.placements]
-        sizes = {shard: estimate_bytes(live.share_of(snapshot, shard)) for shard in shards}
-        words = checkpoints.report(committed.step, sizes)
-        of_all = Readiness(*self._context.reduce(words, Readiness.combine))
-        begins = checkpoints.agree(committed.step, of_all, is_extra=is_extra)
-        if begins and self._context.extensions.may_copy(committed.step):
-            self._agreed_step = committed.step
-            checks = {}
-            if live.is_provisional and checkpoints.can_write:
-                # The device still works, so queuing a kernel for each tensor costs nothing now.
-                for shard in checkpoints.shards:
-                    checks[shard] = self._context.extensions.check_copy(
-                        live.part_of(snapshot, shard)
-                    )
-            self._context.settle()  # a wait for the device takes processor time, but is no cost
-            began_s = time.thread_time()
-            self.copy(committed.step, checks=checks)
-            checkpoints.confirm()
-            checkpoints.note_cost(time.thread_time() - began_s)
-        return begins
-
-    def copy(
-        self,
-        step: int,
-        requests: Mapping[int, bytes] | None = None,
-        *,
-        checks: Mapping[int, Sequence[CopyCheck]] | None = None,
-    ) -> list[int]:
-        """Write a step to the memory of the node. All ranks call this at the same step.
-
-        Only one rank of each node writes a shard. Every rank keeps its own small state.
-
-        Args:
-            requests: copy only these shards, and pass each to the writer process with its request.
-            checks: those of the shards that have begun already.
-
-        Returns:
-            The shards of which this rank has begun a copy.
-        """
-        live = self._live
-        checkpoints = self._context.memory_checkpoints
-        if checkpoints is None:
-            return []
-        is_sharded = live.placement.num_shards > 1
-        if is_sharded and not requests:
-            self._newest_step = -1  # a copy for the disk has a slot of its own; see `ShardSlots`
-        is_new = self.store_record(step)
-        is_wanted = requests or (is_new and checkpoints.can_write)
-        if not is_wanted or live.committed is None or not live.has_step(step):
-            return []
-        # A rank stores only one record for each step, and the first copy of the shards needs it. So
-        # a copy after a section would lack the small state of the replicas.
-        is_kept = is_new or not is_sharded
-        labels, watch = live.labels_of(live.snapshot(step), "memory"), live.committed.watch
-        begun = []
-        requests, extensions = requests or {}, self._context.extensions
-        for shard in requests or checkpoints.shards:
-            part, request = live.part_to_store(step, shard), requests.get(shard)
-            of_shard = (checks or {}).get(shard) or extensions.check_copy(part)
-            if checkpoints.begin(
-                labels[shard], part, request, watch=watch, is_kept=is_kept, checks=of_shard
-            ):
-                begun.append(shard)
-        checkpoints.confirm()
-        self._wait_if_written_early(step)
-        return begun
-
-    def store_record(self, step: int) -> bool:
-        """Note that a memory checkpoint begins. Return whether the step is new."""
-        self._context.settle()  # each copy begins here
-        if self._context.memory_checkpoints is None or self._newest_step == step:
-            return False
-        self._newest_step = step
-        return True
-
-    def _wait_if_written_early(self, step: int) -> None:
-        """Wait for the copies if the script may change parameters before its optimizer step."""
-        if self._live.known_writes.early or self._context.resume_point.step + FIRST_STEPS > step:
-            self._context.wait_for_copies()
-
-    def copy_again(self, step: int) -> None:
-        """Replace the memory checkpoint of a step without shards, after a section."""
-        if self._newest_step == step:
-            self._newest_step = -1
-            self.copy(step)
+        if self._checkpoints is not None:
+            self._checkpoints.end_watch()
+            self._checkpoints.discard()
 
 
 def _common_interval(intervals: Sequence[int]) -> int:

@@ -40,7 +40,7 @@ class Replay:
         without a fault would not do this, so it must not change the training.
         """
         live = self._live
-        if live.committed is not None and live.num_commits == 0:
+        if live.committed is not None and not live.num_steps:
             live.rank_state.rewind_generators()
 
     def rewind_small_state(self) -> None:
@@ -49,7 +49,7 @@ class Replay:
         live = self._live
         self.rewind_rng()
         committed, registry = live.committed, live.registry
-        if committed is not None and registry is not None and live.num_commits == 0:
+        if committed is not None and registry is not None and not live.num_steps:
             registry.restore_others(committed.snapshot)
             live.rank_state.rewind_values(committed.snapshot)
             live.accept_scalers()

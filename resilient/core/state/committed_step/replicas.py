@@ -5,10 +5,9 @@ become a component of their own. The parameters of a common component return to 
 any other difference, the state of each rank becomes a shard; see rank_shards.py.
 
 The ranks compare their tensors only from time to time, and a script may let them differ in any
-step. So each commit puts a *digest* of these tensors into the record of its rank, which outlives
-the process. The ranks compare their digests before they make a checkpoint, and after each restore.
-If a restore finds different ones, the state of some rank is lost. The job then returns to its
-memory checkpoint, and compares the digests in each step that it repeats.
+step. So each checkpoint puts a *digest* of these tensors into the record of its rank, and the ranks
+compare their digests before they copy the state. The replicas of a mesh cannot become shards, so
+their digests are compared only after a restore.
 """
 
 from collections.abc import Iterable, Sequence
@@ -34,9 +33,9 @@ from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.owners import object_of
 from resilient.core.state.parts import in_component
 from resilient.core.state.small_state.buffers import PREFIX
-from resilient.core.state.small_state.record import StateDigest
+from resilient.core.state.small_state.record import StateDigest, record_of
 from resilient.core.state.snapshot import StateSnapshot
-from resilient.errors import CheckpointMissing, ConfigError
+from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
     from resilient.core.state.moving import shard_checks, spreading
@@ -50,13 +49,10 @@ class _DigestReport(NamedTuple):
     """The report that a rank sends to the other ranks after a restore.
 
     Attributes:
-        is_live: its state has not come from a checkpoint.
-        has_own: it has not come from another rank either.
+        has_own: its state has come neither from a copy nor from another rank.
         digests: see `RankState.restored_digests`.
     """
 
-    suspect_step: int
-    is_live: bool
     has_own: bool
     shard: int
     digests: list[tuple[StateDigest, ...]]
@@ -67,8 +63,7 @@ class Replicas:
 
     Attributes:
         must_compare: the tensors of the ranks may begin to differ in this step, so the ranks
-            compare them before its commit.
-        suspect_step: the ranks have begun to differ in some step up to this one.
+            compare them at its end.
     """
 
     def __init__(self, context: RankContext, live: LiveState, memory: MemorySaver) -> None:
@@ -76,7 +71,6 @@ class Replicas:
         self._live = live
         self._memory = memory
         self.must_compare = False
-        self.suspect_step = 0
         self._unused: rank_shards.UnusedStates | None = None
         self._layouts: Layouts | None = None  # of a mesh whose replicas the script keeps equal
         self._said: set[str] = set()
@@ -109,8 +103,7 @@ class Replicas:
         """Find out whether the ranks that this restore takes for replicas were equal. Collective.
 
         Raises:
-            CheckpointMissing: they were not, and the next generation begins at a checkpoint.
-            ConfigError: they were not, and no checkpoint can bring back the lost values.
+            ConfigError: they were not, and a rank has lost its own values.
         """
         context, live, point = self._context, self._live, self._context.resume_point
         if (group := context.peers()) is None or not live.takes_digests or live.committed is None:
@@ -121,31 +114,17 @@ class Replicas:
         own = [tuple(one for one in digests if one.step >= first_step) for digests in records]
         is_live = point.kind is ResumeKind.MEMORY and not restoration.reads_memory
         has_own = is_live and context.rank in point.source_ranks
-        data = encode(_DigestReport(self.suspect_step, is_live, has_own, live.placement.shard, own))
+        data = encode(_DigestReport(has_own, live.placement.shard, own))
         reports = [decode(other, _DigestReport) for other in gather_merged(data, group)]
-        self.suspect_step = max(report.suspect_step for report in reports)
         by_shard: dict[int, list[tuple[StateDigest, ...]]] = {}
         for report in reports:
             by_shard.setdefault(report.shard, []).extend(report.digests)
-        if any(map(_differ, by_shard.values())):
-            self._handle_difference(reports)
-
-    def _handle_difference(self, reports: Sequence[_DigestReport]) -> None:
-        """Go back if that helps, and otherwise go on only if each rank still has its own values."""
-        live, point = self._live, self._context.resume_point
-        assert live.committed is not None
-        text = f"the replicas have begun to differ shortly before step {point.step}"
-        can_return = self._memory.is_on and self._is_whole
-        can_return &= all(report.is_live for report in reports)
-        if can_return and self.suspect_step < point.step:
-            self.suspect_step, live.committed.is_dirty = point.step, True
-            raise CheckpointMissing(f"{text}, so the job returns to a checkpoint", step=point.step)
-        self.suspect_step = max(self.suspect_step, point.step + 1)
-        if not all(report.has_own for report in reports):
+        if any(map(_differ, by_shard.values())) and not all(one.has_own for one in reports):
             live.committed.is_dirty = True  # no later start may continue with this state
             raise ConfigError(
-                f"{text}, and a rank has lost its own values. Keep the replicas equal. If they are "
-                "meant to differ, use no mesh for them, and keep the memory checkpoints on"
+                f"the replicas have begun to differ shortly before step {point.step}, and a rank "
+                "has lost its own values. Keep the replicas equal. If they are meant to differ, "
+                "use no mesh for them"
             )
 
     def digests_differ(self) -> bool:
@@ -153,12 +132,12 @@ class Replicas:
         Collective, if they could."""
         live = self._live
         if self._has_common and live.registry is not None:
-            self._context.settle()
             return self._common_differs(live.registry)
         if not self._is_whole or not live.takes_digests:
             return False
-        self._context.settle()
-        own = live.records.digests[-1].value if live.records.digests else 0
+        assert live.committed is not None
+        digests = record_of(live.committed.snapshot.metadata.record).digests
+        own = digests[-1].value if digests else 0
         highest, inverted_lowest = self._context.reduce([own, ~own] if own else [-(1 << 63)] * 2)
         return highest > ~inverted_lowest
 
@@ -168,7 +147,7 @@ class Replicas:
             self._unused.drop()
 
     def check_mesh(self, snapshot: StateSnapshot) -> None:
-        """Raise a `ConfigError` if the state that was just committed cannot follow a mesh."""
+        """Raise a `ConfigError` if the state that was just read cannot follow a mesh."""
         live = self._live
         registry, placement = live.registry, live.placement
         if registry is None or not placement.has_mesh:
@@ -179,7 +158,7 @@ class Replicas:
         shard_checks.check_others(
             {key: tensor for key, tensor in others if object_of(key) not in own}
         )
-        if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
+        if live.num_steps <= FIRST_STEPS:  # optimizers create their state in these steps
             self._say(shard_checks.check_states(registry))
 
     def _say(self, lines: list[str]) -> None:
@@ -213,7 +192,7 @@ class Replicas:
         known, registry = self._live.known_writes, self._live.registry
         declared = sorted(registry.declared.items()) if registry else []
         digest = digest_of(encode([with_checksums(value.state_dict(), k) for k, value in declared]))
-        for *words, other in self._context.distinct([*known.state_dict().values(), digest]):
+        for *words, other in self._context.distinct([known.early, known.before_batches, digest]):
             known.learn(*words)
             if other != digest and declared:
                 raise ConfigError(
@@ -235,7 +214,7 @@ class Replicas:
         may_divide = self._is_whole and not live.keeps_copy
         if may_divide and name in placement.owners:
             self._set_owned({*placement.owned_names, name})
-        elif may_divide and not context.has_own_comparison:
+        elif may_divide and not context.verify_every:
             self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
         elif object_of(key) in registry.of_some:
             if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
@@ -273,8 +252,8 @@ class Replicas:
                 self._divide_again(self._context.shard_map.without_common())
             return
         owned = self._find_owned(registry)
-        # An extension that compares the replicas takes a later difference for a fault.
-        if not (committed.step and self._context.has_own_comparison):
+        # `--verify-every` takes a later difference for a fault.
+        if not (committed.step and self._context.verify_every):
             unused, self._unused = self._unused, None
             is_first, is_start = is_first or committed.step == 0, live.has_step(0)
             flags = {"is_first": is_first, "is_start": is_start, "has_ddp": has_ddp}
@@ -334,25 +313,25 @@ class Replicas:
         """Continue with other shards, and begin their checkpoints. Collective."""
         context, live = self._context, self._live
         assert live.committed is not None
-        step, old = live.committed.step, live.placement
+        step, old = live.step, live.placement
         if (checkpoints := context.memory_checkpoints) and context.may_publish(step):
             checkpoints.erase_sharding(old.sharding_id)  # or all ranks would get the state of one
         place = msgspec.structs.replace(old, was_resized=was_resized, divided_step=step)
         live.placements = shard_map.placements(place, context.rank)
+        live.show_shards()
         context.divide(shard_map)
         for extension in context.extensions.each:
             extension.divided(ResumePoint(ResumeKind.MEMORY, step))
         # If the step in progress has overwritten the committed one, the copies begin after it.
         (first,) = max(context.distinct([step if live.has_step(step) else step + 1]))
         self._memory.enter(place.generation, first)
-        self._memory.checkpoint()
+        if first == step and live.committed.is_confirmed:  # else a checkpoint is being taken
+            live.store_record()
+            self._memory.copy(is_wanted=False)
 
 
 def _differ(records: Iterable[Sequence[StateDigest]]) -> bool:
-    """Return whether the newest digest of a record differs from that of its version in another.
-
-    A rank that has not ended a section has only the digest of the version before.
-    """
+    """Return whether the newest digest of a record differs from that of its version in another."""
     found = [{digest[:2]: digest.value for digest in record} for record in records if record]
     newest = {max(digests) for digests in found}
     return any(len({d[version] for d in found if version in d}) > 1 for version in newest)

@@ -7,7 +7,6 @@ ext/storage/final_weights.py finds the moments for this.
 
 import os
 from contextlib import suppress
-from copy import copy
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -26,7 +25,6 @@ from resilient.core.state.parts import as_part
 from resilient.core.state.small_state.record import (
     RankRecord,
     num_sections_in,
-    record_of,
     with_values_of,
 )
 from resilient.core.state.snapshot import StateSnapshot, Tensors
@@ -68,8 +66,8 @@ class KeptResult:
         The first rank of each shard on a node copies its parameters into a held image for this.
 
         Args:
-            is_committed: the newest step is committed. Otherwise it is made or held, or the code
-                after the batches of an epoch amends it.
+            is_committed: the newest checkpoint has this state. Otherwise the newest step has none,
+                or is made or held, or the code after the batches of an epoch changes it.
             is_sure: everything so far belongs to the training. Otherwise a result that was set
                 aside before stays, if other weights have replaced it since.
         """
@@ -86,13 +84,11 @@ class KeptResult:
         self._result = None  # frees its memory
         if is_committed:
             self._replay.begin_batches()
-            if not committed.look():
+            if not committed.verify():
                 return
             state = live.committed = self._set_apart(committed)  # a stop may come before the return
         else:
-            of_rank = live.rank_state.read(live.records.num_sections + 1)
-            state = live.read(committed.step, of_rank, is_apart=True)
-            state = self._set_apart(state)
+            state = self._set_apart(live.read(live.rank_state.read(0), is_apart=True))
         self._result = _Result(state, checksums_of(registry.parameters))
 
     def _set_apart(self, state: CommittedState) -> CommittedState:
@@ -101,7 +97,9 @@ class KeptResult:
         if not self._live.keeps_copy and rank == places.index(places[rank]):
             with suppress(OSError):  # a write then costs the last checkpoint, and the job says so
                 snapshot = replace(snapshot, parameters=self._copy_parameters(snapshot))
-        return CommittedState(snapshot, state.watch)
+        apart = CommittedState(snapshot, state.watch)
+        apart.is_confirmed = state.is_confirmed
+        return apart
 
     def _copy_parameters(self, snapshot: StateSnapshot) -> Tensors:
         part = as_part(snapshot).select(snapshot.parameters.__contains__)
@@ -123,44 +121,43 @@ class KeptResult:
         """Whether `keep` has set a state aside since the last optimizer step."""
         return self._result is not None
 
+    @property
+    def is_newer(self) -> bool:
+        """Whether a state was set aside that the newest checkpoint does not have."""
+        return self._result is not None and self._result.state is not self._live.committed
+
     def forget(self) -> None:
         self._result = None
 
-    def commit(self, snapshot: StateSnapshot) -> None:
-        """Let the result, if there is one, replace the state that was just committed."""
-        if self._result is not None:
-            state = self._live.committed = self.in_place_of(snapshot)
-            self._live.store_record(state.step, record_of(state.snapshot.metadata.record))
-
-    def in_place_of(self, snapshot: StateSnapshot) -> CommittedState:
-        """Return the result in place of this later state of the same step.
+    def in_place_of(self, later: CommittedState) -> CommittedState:
+        """Return the result in place of the state with which the train function has returned.
 
         Only the objects of the runtime come from the later state. They know that the epoch is over.
         """
-        assert self._result is not None and self._live.registry is not None
-        # The result may be the committed state, which must keep its version until a section ends.
-        state = copy(self._result.state)
+        if self._result is None or not self.is_returning or self._live.registry is None:
+            return later
+        state = CommittedState(self._result.state.snapshot, self._result.state.watch)
         self._result = self._result._replace(state=state)
         own = [
             name
             for name, value in self._live.registry.objects.items()
             if isinstance(value, Replicated)
         ]
-        kept, later = state.snapshot.metadata, snapshot.metadata
+        kept, newest = state.snapshot.metadata, later.snapshot.metadata
         metadata = structs.replace(
             kept,
-            objects=kept.objects | {name: later.objects[name] for name in own},
-            record=with_values_of(later.record, kept.record),
+            objects=kept.objects | {name: newest.objects[name] for name in own},
+            record=with_values_of(newest.record, kept.record),
         )
-        state.snapshot = replace(state.snapshot, step=snapshot.step, metadata=metadata)
+        state.snapshot = replace(state.snapshot, step=later.step, metadata=metadata)
         return state
 
     def end_function(self) -> None:
-        """Note that the train function has returned, after its last step was committed."""
+        """Note that the train function has returned, and its last checkpoint is taken."""
         self._context.wait_for_copies()
         committed = self._live.committed
         if committed is None or self._live.registry is None or committed.is_dirty:
             return
         committed.take_marks()  # there are some if no epoch was left
-        if not committed.look() and not self._context.stores_checkpoints:
+        if not committed.verify() and not self._context.stores_checkpoints:
             committed.accept()  # no checkpoint is written, and a recovery can use the changed state

@@ -137,7 +137,8 @@ class Resumption:
         if resume_point.kind is ResumeKind.INITIAL:
             live.rank_state.rewind_buffers()  # DDP has made them equal, if it should
             return
-        snapshot, peers = live.snapshot(resume_point.step), self._context.peers()
+        assert live.committed is not None
+        snapshot, peers = live.committed.snapshot, self._context.peers()
         try:
             record = live.rank_state.settle(peers, resume_point.unreported, handled)
         except RecordsLost as lost:

@@ -13,10 +13,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import ResumePoint, SourceName, StateCopy
-from resilient.core.state.committed import CommittedState
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.live import LiveState
-from resilient.core.state.committed_step.sections import SectionCommit
 from resilient.core.state.extension import StateSource
 from resilient.core.state.moving.restore import Holdings
 from resilient.core.state.parts import Part
@@ -25,35 +23,22 @@ from resilient.errors import CheckpointMissing
 
 
 class OwnPart:
-    """The tensors with which this process has trained, before and after a prepared section."""
+    """The tensors with which this process trains, while they have the newest checkpoint."""
 
-    def __init__(self, live: LiveState, sections: SectionCommit) -> None:
+    def __init__(self, live: LiveState) -> None:
         self._live = live
-        self._sections = sections
 
     def labels(self) -> list[StateCopy]:
-        return list(self._states())
+        state = self._live.committed
+        if state is None or state.is_dirty or not state.is_confirmed:
+            return []
+        return list(self._live.labels_of(state.snapshot, "live").values())
 
     def open(self, label: StateCopy) -> Part:
-        state = self._states()[label]
+        state = self._live.committed
+        assert state is not None
         part = self._live.part_of(state.snapshot, label.shard)
         return part._replace(hashes=state.watch.hashes(part.tensors))
-
-    def look(self) -> None:
-        """Give up each state that has not the bits of its commit. The script may have run."""
-        if self._live.look() and (prepared := self._sections.prepared()) is not None:
-            prepared.look()
-
-    def _states(self) -> dict[StateCopy, CommittedState]:
-        live = self._live
-        states: dict[SourceName, CommittedState | None]
-        states = {"live": live.committed, "prepared": self._sections.prepared()}
-        return {
-            label: state
-            for name, state in states.items()
-            if state and not state.is_dirty
-            for label in live.labels_of(state.snapshot, name).values()
-        }
 
 
 class LoadedParts:
@@ -80,15 +65,15 @@ class Sources:
             process. They are kept until the next restore.
     """
 
-    def __init__(self, context: RankContext, live: LiveState, sections: SectionCommit) -> None:
+    def __init__(self, context: RankContext, live: LiveState) -> None:
         self._context = context
         self._live = live
-        self._own = OwnPart(live, sections)
+        self._own = OwnPart(live)
         self.borrowed: list[Part] = []
 
     def _copies(self) -> dict[StateCopy, Callable[[], Part]]:
         """Return the copies in all places except the disk, nearest first."""
-        self._own.look()
+        self._live.verify()
         sources: list[StateSource] = [self._own, LoadedParts("copy", self.borrowed)]
         if self._context.memory_checkpoints is not None:
             sources.append(self._context.memory_checkpoints)
@@ -97,7 +82,7 @@ class Sources:
     def describe(self) -> tuple[tuple[StateCopy, ...], list[int]]:
         """Return the copies for the leader, and the steps in the memory of the node to which the
         job may return."""
-        self._own.look()
+        self._live.verify()
         found = [*self._own.labels(), *LoadedParts("copy", self.borrowed).labels()]
         checkpoints, placement = self._context.memory_checkpoints, self._live.placement
         in_memory: list[int] = []
@@ -109,9 +94,9 @@ class Sources:
         return tuple(found), in_memory
 
     def finds_damage(self) -> bool:
-        """Return whether the own part has lost the bits of its commit since the last look."""
+        """Return whether the own part has changed since it was verified last."""
         before = self._own.labels()
-        self._own.look()
+        self._live.verify()
         return self._own.labels() != before
 
     def holdings(self, resume_point: ResumePoint) -> Holdings:
@@ -127,9 +112,8 @@ class Sources:
 
     def parts(self) -> list[Part]:
         """Return the borrowed parts and then the own ones, which would end with this process."""
-        self._own.look()
-        labels = [label for label in self._own.labels() if label.is_live]
-        return [*self.borrowed, *map(self._own.open, labels)]
+        self._live.verify()
+        return [*self.borrowed, *map(self._own.open, self._own.labels())]
 
     def parts_of(self, resume_point: ResumePoint) -> list[Part]:
         """Return one part for each shard of the resume point that this process can read."""

@@ -83,7 +83,6 @@ class RankOptions(NamedTuple):
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
         of_extensions: the result of `StateExtensions.reports`.
-        late_writes: see `KnownWrites.late`, which a survivor may have learned from the fault.
     """
 
     node: int
@@ -92,7 +91,6 @@ class RankOptions(NamedTuple):
     copy_every: int
     needs_first_weights: bool = False
     of_extensions: tuple[tuple[str, bytes], ...] = ()
-    late_writes: int = 0
 
 
 class _OldDivision(NamedTuple):

@@ -112,8 +112,6 @@ class Evidence(CallExtension):
         self._rank_state = self._protected.rank_state
         self._changes = self._protected.changes
         self._live = self._protected.live
-        self._records = self._protected.records
-        self._section_commit = self._protected.sections
         self._order = RecomputationPrecautions.of(self._point.precautions).recomputation
         # Until its conclusion.
         self._running = RecomputationPrecautions.of(self._point.precautions).running_recomputation
@@ -235,7 +233,7 @@ class Evidence(CallExtension):
             point.step,
             RecomputationStage.REQUESTED,
             known.suspicions[:MAX_IN_PLAN],
-            num_sections=self._records.num_sections,
+            num_sections=self._live.num_sections,
             checksums=tuple(pair for pair in sums if pair[0] not in self.history.clocks),
             mesh=place.sizes,
             first_step=known.first_step,
@@ -257,7 +255,6 @@ class Evidence(CallExtension):
                 self._note_late(suspicion)
         if running is None:
             return
-        self._section_commit.after_end.append(self._read_values)
         if running.mesh != self._place.sizes:
             self._end(replace(running, problem="the number of ranks or the mesh has changed"))
         elif self._point.step < running.first_step:
@@ -301,15 +298,14 @@ class Evidence(CallExtension):
 
         patch(torch, "load", around(load), until=self._skipped_saves)
 
-    def needs_commit(self, step: int) -> bool:
+    def needs_checkpoint(self, step: int) -> bool:
         return self._running is not None
 
-    def after_commit(self) -> None:
+    def after_step(self) -> None:
         if self._problem:
             self._warn()
         if self._running is not None:
             self._has_changes |= self._changes.are_found
-            self._read_values()
 
     def _warn(self) -> None:
         """Warn of an unverified recovery. This waits for a step, because a job that has no step
@@ -323,15 +319,15 @@ class Evidence(CallExtension):
                 f"because {problem}. {_list_of(found)}",
             )
 
-    def _read_values(self) -> None:
+    def after_read(self) -> None:
         """Read the committed state, if it is the one to be compared, or comes just before it."""
         running, live = self._running, self._protected.live
         is_due = running is not None and live.has_step(running.step)
-        if running is not None and is_due and live.records.num_sections <= running.num_sections:
+        if running is not None and is_due and live.num_sections <= running.num_sections:
             self._values = checksums.read(live)
 
     def between_steps(self) -> None:
-        running, num_sections = self._running, self._records.num_sections
+        running, num_sections = self._running, self._live.num_sections
         if running and (self._context.step, num_sections) >= (running.step, running.num_sections):
             self._compare(running)
 
@@ -361,7 +357,7 @@ class Evidence(CallExtension):
                 running = replace(running, problem="the script has stopped in the repeated steps")
             if has_stopped and may_be_old_stop:  # or no start would get beyond this step
                 self._end(running)
-        if self._steps.has_committed:
+        if self._steps.has_stepped:
             self._warn()
 
     def _compare(self, running: Recomputation) -> None:
@@ -459,7 +455,6 @@ class Evidence(CallExtension):
         suspicions.listen("recovery", None)
         self._skipped_saves.close()
         self._rank_state.flag = bool
-        self._section_commit.after_end.clear()
         self._protected.after_checkpoint.clear()
 
 
