@@ -46,12 +46,10 @@ class Diary:
     def write_commit(self, job: Any, step: int) -> None:
         """Write that the step with this index is made, and how far a fault may set the job back.
 
-        With sparse commits, that is the older checkpoint in the memory of this node, because the
-        newer one may not have reached the other nodes yet.
+        That is the oldest checkpoint in the memory of this node, because a newer one may not have
+        reached the other nodes yet.
         """
-        protected, num_kept = job._call.context.protected, step + 1
-        if (choice := protected.memory.choice) is not None and choice.is_sparse:
-            num_kept = min(protected.context.memory_checkpoints.steps(), default=0)
+        num_kept = min(job._call.context.protected.context.memory_checkpoints.steps(), default=0)
         self.write("commit", job.generation, job.rank, step, num_kept)
 
 

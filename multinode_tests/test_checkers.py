@@ -33,7 +33,7 @@ class Diaries:
     def steps(
         self, generation, first, last, processes="ab", loss="0x1.0p+0", commit=True, kept=None
     ):
-        """From the first to before the last. kept: the memory checkpoint, with sparse commits."""
+        """From the first to before the last. kept: the step of the memory checkpoint."""
         for step in range(first, last):
             self.now_ns = max(self.now_ns, step * 1000)
             for rank, process in enumerate(processes):
@@ -102,7 +102,7 @@ def test_a_committed_step_is_made_again():
     checkers.every_step_once(recovered(resumed=19).history, 60, unrecorded={19})
 
 
-def test_with_sparse_commits_only_a_fault_may_return_to_the_memory_checkpoint():
+def test_only_a_fault_may_return_to_the_memory_checkpoint():
     checkers.every_step_once(recovered(resumed=16, kept=16).history, 60)
     with pytest.raises(AssertionError, match="kept 16 steps"):
         checkers.every_step_once(recovered(resumed=15, kept=16).history, 60)

@@ -368,7 +368,7 @@ MUTANTS = {
         "resilient/core/loop/sparse.py",
         old="or self._saved_step > self._memory.newest_step",
         new="",
-        killer="tests/jobs/recovery/faults/test_sparse_commits.py::"
+        killer="tests/jobs/recovery/faults/test_intervals.py::"
         "test_a_fault_does_not_repeat_a_save_that_has_removed_a_file",
     ),
     "the step before a skipped one is only counted": Mutant(

@@ -303,10 +303,13 @@ class TrainCall:
         if site and not steps.has_loaders and self.context.protected.stores_checkpoints:
             steps.body.call_at_end(site, self._end_loop)
 
-    def _end_loop(self) -> None:
+    def _end_loop(self, has_failed: bool) -> None:
         with suppress(Interrupted, ConfigError, RuntimeError):  # the next call raises it again
             for extension in self.extensions:
-                extension.end_loop(is_sure=False)
+                if has_failed:
+                    extension.lose_loop()
+                else:
+                    extension.end_loop(is_sure=False)
 
     def skip(self, site: CallSite = ()) -> None:
         self.steps.begin_call()

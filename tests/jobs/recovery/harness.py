@@ -223,16 +223,13 @@ class Recovery(NamedTuple):
     Attributes:
         step: the step from which it continues.
         in_memory: the newest step of which its nodes had reported a whole checkpoint, or -1.
-        was_sparse: the generation before it had changed to sparse commits.
     """
 
     step: int
     in_memory: int
-    was_sparse: bool
 
 
 def recoveries_of(run: Run) -> list[Recovery]:
-    sparse = {event["generation"] for event in run.events("CommitsChosen")}
     found: dict[int, Recovery] = {}
     in_memory: dict[str, Copies] = {}  # by node
     for line in run.journal:
@@ -243,7 +240,7 @@ def recoveries_of(run: Run) -> list[Recovery]:
             in_memory[event["node"]] = msgspec.convert(event.get(key, ()), Copies)
         for plan in (_plan_of(e) for e in line.get("effects", ()) if e["type"] == "PublishPlan"):
             newest = newest_step(alone(0, in_memory.get(node, ())) for node in plan.nodes)
-            recovery = Recovery(plan.resume_point.step, newest, plan.generation - 1 in sparse)
+            recovery = Recovery(plan.resume_point.step, newest)
             found.setdefault(plan.generation, recovery)
     return [found[generation] for generation in sorted(found) if generation]
 
@@ -253,13 +250,12 @@ def assert_few_steps_repeated(
 ) -> None:
     """Check that no recovery has gone back behind the newest memory checkpoint.
 
-    Measured times decide whether a job has sparse commits, and how often it makes a copy. So a test
-    cannot know from which step the job continues after a fault.
+    Measured times decide how often a job takes a checkpoint. So a test cannot know from which step
+    the job continues after a fault.
 
     Args:
-        fault_steps: for each recovery, the steps that the job had made before its fault. A job that
-            was committing each step must continue from there. Pass None, or no steps at all, if a
-            fault returns to a copy in any mode, as one between the optimizer step and the commit.
+        fault_steps: for each recovery, the steps that the job had made before its fault. None: a
+            test cannot know them.
         at_most: the number of steps that each of these faults may repeat, if the test has passed
             `--memory-checkpoint-every`.
     """
@@ -270,7 +266,7 @@ def assert_few_steps_repeated(
         assert len(recoveries) == len(fault_steps), seen
     for one, step in zip(recoveries, fault_steps, strict=False):
         if step is not None:
-            assert one.step == step or (one.was_sparse and one.step < step), seen
+            assert one.step <= step, seen
             assert at_most is None or step - one.step <= at_most, seen
 
 

@@ -48,23 +48,25 @@ class LoopBody:
         is_next_pass = self._commit[0] == step and is_before(site, self._commit[1])
         return not is_next_pass and outermost_loop(within(site, self._origin)) is not None
 
-    def call_at_end(self, site: CallSite, call: Callable[[], None]) -> None:
+    def call_at_end(self, site: CallSite, call: Callable[[bool], None]) -> None:
         """Call a function once, when the script has left the outermost loop around a call.
 
         The interpreter reports each line of the loop only once, so the steps pay nothing.
+
+        Args:
+            call: learns whether an error is being handled. Such code may be a part of the loop.
         """
         if self._watched is not None and self._watched[0] == site:
             return
         self._stop_watching()
         if (loop := outermost_loop(within(site, self._origin))) is None:
             return
-        (code, lines), thread = loop, threading.get_ident()
+        (code, lines), thread, handled = loop, threading.get_ident(), sys.exception()
 
         def at_end(*_: object) -> None:
-            # The handler of an error may be a part of the loop, and stands after it in the code.
-            if threading.get_ident() == thread and sys.exception() is None:
+            if threading.get_ident() == thread:
                 self._stop_watching()
-                call()
+                call(sys.exception() not in (None, handled))
 
         def at_line(_: CodeType, line: int) -> object:
             if line in lines:

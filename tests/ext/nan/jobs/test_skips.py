@@ -110,9 +110,9 @@ main()
 def test_a_skipped_step_between_two_checkpoints_takes_back_only_its_own_statistics(
     launch, shared_script
 ):
-    options = "--commits=sparse", "--memory-checkpoint-every=10", "--skip-steps=27", "--spares=0"
+    options = "--memory-checkpoint-every=10", "--skip-steps=27", "--spares=0"
     run = launch(*options, script=shared_script(BATCH_NORM), num_ranks=1).wait()
-    assert (run.code, run.stdout) == (0, "39\n") and run.events("CommitsChosen"), run.text()
+    assert (run.code, run.stdout) == (0, "39\n"), run.text()
 
 
 def test_a_script_that_never_makes_its_skipped_step_is_not_done(run):

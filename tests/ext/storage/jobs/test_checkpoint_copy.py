@@ -338,12 +338,9 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
     job.wait_until(
         lambda: job.process.ask_status("copies")["copies"] == copies, "all copies are complete"
     )
-    one_rank = "no step is lost, except from optimizer.step() to the end of a step"
-    if any(line["event"]["is_sparse"] for line in job.process.events("CommitsChosen")[-1:]):
-        one_rank = "1 step back (memory)"
     expected = (
         "latest step in each copy: memory 9, disk 7, bucket 7\n"
-        f"  if a rank dies: {one_rank}\n"
+        "  if a rank dies: 1 step back (memory)\n"
         "  if all ranks die: 1 step back (memory)\n"
         "  if all nodes are lost: 3 steps back (disk)\n"
         "  if the disk is lost, too: 3 steps back (bucket)\n"

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.core.loop import sparse
+from resilient.core.loop import checkpoints
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.ext.storage import disk_trigger
 from tests.support.waiting import wait_at_gate
@@ -31,8 +31,8 @@ DILOCO = resilient.DiLoCo(inner_steps=1, group_size=1) if ARGS.layout == "diloco
 def set_clock(step: int) -> None:
     minutes = 1 + step + max(step - ARGS.slower_from, 0)
     disk_trigger.time = SimpleNamespace(monotonic_ns=lambda: minutes * 60 * 10**9, sleep=time.sleep)
-    # A request travels in a vote, and with sparse commits this clock decides how often ranks vote.
-    sparse.time = SimpleNamespace(monotonic=lambda: minutes * 60.0)
+    # A request travels in a vote, and this clock decides how often ranks vote.
+    checkpoints.time = SimpleNamespace(monotonic=lambda: minutes * 60.0)
 
 
 @resilient.train(diloco=DILOCO)

@@ -82,10 +82,10 @@ def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
 
 
 @pytest.mark.parametrize("layout", [slow("ddp"), slow("fsdp")])
-def test_nodes_are_replaced_with_sparse_commits(launcher, etcd, unbroken, tmp_path, layout):
+def test_nodes_are_replaced_between_two_checkpoints(launcher, etcd, unbroken, tmp_path, layout):
     """A lost node repeats the steps since the copy. A node that is asked to leave repeats none."""
     arguments = f"--layout={layout}", "--steps=120"
-    options = "--nnodes=2:2", "--commits=sparse", "--memory-checkpoint-every=10", "--spares=0"
+    options = "--nnodes=2:2", "--memory-checkpoint-every=10", "--spares=0"
     job = HeldNodes(
         launcher, etcd.endpoint, tmp_path / "out", *arguments, "--hold", "27", "47",
         script=SCRIPT, options=(*options, "--hang-timeout=off"),
@@ -101,7 +101,7 @@ def test_nodes_are_replaced_with_sparse_commits(launcher, etcd, unbroken, tmp_pa
     os.kill(third.pid, signal.SIGTERM)
     assert third.wait() == 75, job.seen()
     run = Run.of_agents([first, job.agents[-1]], job.out)
-    assert run.code == 0 and len(run.events("CommitsChosen")) >= 2, job.seen()
+    assert run.code == 0, job.seen()
     _, lost, handed_over = (plan.resume_point.step for plan in run.plans())
     assert 10 <= lost < 27 and handed_over >= 47, job.seen()
     assert_same_state(run, unbroken(*arguments, script=SCRIPT, num_ranks=2))
@@ -150,7 +150,6 @@ def test_each_fault_costs_the_steps_that_the_status_has_named(launcher, etcd, tm
     run = Run.of_agents(left, job.out)
     assert run.code == 0 and "no node has the state" not in run.stderr, job.seen()
     steps = [plan.resume_point.step for plan in run.plans()]
-    assert named == [0, 0] or run.events("CommitsChosen"), job.seen()
     assert 0 <= 3 - steps[1] <= named[0] and 0 <= 5 - steps[2] <= named[1], job.seen()
     assert 6 - steps[-1] == num_lost(last["a rack is lost"]) > 0
 

@@ -453,12 +453,6 @@ def test_a_step_is_repeated_after_a_second_fault(launch, shared_script, unbroken
 SECTION = """
 import os, torch, resilient
 
-def miss_the_end_of_the_vote(job):
-    def end_section(**options):
-        del job._call.context.protected.sections.end
-        torch.distributed.barrier()  # rank 1 does not come
-    return end_section
-
 @resilient.train
 def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
@@ -468,15 +462,15 @@ def main(job):
     job.protect(model=model, optimizer=optimizer, loader=loader, steps=steps)
     for epoch in job.epochs(1):
         for x in loader:
-            if (job.generation, job.rank, job.step) == (0, 1, 3):
-                os.kill(os.getpid(), 9)
             model(x.to(job.device)).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
             with job.section("log"):
                 steps.append(job.step)
-                if (job.generation, job.rank, job.step) == (0, 0, 3):
-                    job._call.context.protected.sections.end = miss_the_end_of_the_vote(job)
+            if (job.generation, job.rank, job.step) == (0, 1, 3):
+                os.kill(os.getpid(), 9)
+            if (job.generation, job.rank, job.step) == (0, 0, 3):
+                torch.distributed.barrier()  # rank 1 does not come
     print(f"{steps}\\n", end="", flush=True)
 
 main()
@@ -484,8 +478,8 @@ main()
 
 
 @pytest.mark.slow
-def test_a_section_that_only_the_dead_rank_has_ended(launch, launcher):
-    """The other rank has not finished the step, so both repeat it with its section."""
+def test_a_rank_dies_between_a_section_and_the_end_of_the_body(launch, launcher):
+    """No rank has finished the step, so both repeat it with its section."""
     run = launch(script=launcher.script(SECTION), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert run.stdout.splitlines() == ["[1, 2, 3, 4, 5]"] * 2, run.text()

@@ -120,7 +120,7 @@ def main(job: resilient.Job) -> None:
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
     optimizer.in_the_middle = lambda: fault(job, "middle")
-    job._call.steps.hooks.after_commit.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))
+    job._call.steps.hooks.after_step.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))
     for _ in job.epochs(1):
         for x in loader:
             note(f"begun-{job.rank}", f"{job.step}")

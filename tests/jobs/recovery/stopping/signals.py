@@ -160,7 +160,7 @@ def _runs(pid: int) -> bool:
 
 
 def _newest_in_memory(agent: Run) -> int:
-    """Return the step to which a fault may return with sparse commits, in a job on one node."""
+    """Return the step to which a fault may return, in a job on one node."""
     reports = (record["event"]["state_copies"] for record in agent.events("CheckpointsInMemory"))
     return max((newest_step([alone(0, convert(its, Copies))]) for its in reports), default=0)
 
@@ -278,7 +278,7 @@ class SignalledJob:
             saved = max(steps_in(self.checkpoints), default=0)
             # A rank writes its line before the commit, so the newest step may not count.
             lowest = self.num_reached - 1
-            if self._has_two_faults and agent.events("CommitsChosen"):
+            if self._has_two_faults:
                 lowest = min(lowest, _newest_in_memory(agent))
             assert saved >= lowest, f"a stop has saved step {saved}{self.seen()}"
         self._is_done |= agent.status == 0

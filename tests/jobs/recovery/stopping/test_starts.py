@@ -293,19 +293,7 @@ def test_a_job_begins_again_if_all_ranks_die_before_the_first_copy(launch, unbro
 
 SECTIONS_SCRIPT = """
 import os, signal, sys, torch, resilient
-from resilient.core.state.committed_step.sections import SectionCommit
 from tests.support.waiting import wait_at_gate
-
-def end_late(sections, end=SectionCommit.end, **options):
-    '''Rank 0 is interrupted in the vote, although the other rank has ended the section.'''
-    if sys.argv[1] == "stop" and os.environ["RANK"] == "0" and sections._live.has_step(5):
-        wait_at_gate(lambda: os.path.exists("stopping"))
-        raise resilient.Interrupted
-    end(sections, **options)
-    if sections._live.has_step(5):
-        open("ended", "w").close()
-
-SectionCommit.end = end_late
 
 @resilient.train
 def main(job):
@@ -325,6 +313,9 @@ def main(job):
                     seen.sections.append(f"{name}{job.rank}")
                     if (name, job.rank, job.generation, sys.argv[1]) == ("b", 1, 0, "stop"):
                         os.kill(os.getpid(), signal.SIGKILL)
+                    if (name, job.rank, sys.argv[1]) == ("d", 0, "stop"):
+                        open("in d", "w").close()
+                        wait_at_gate(lambda: False)
                     if (name, job.rank) == ("c", 0):
                         raise KeyError
             except KeyError:
@@ -342,11 +333,10 @@ def test_a_checkpoint_has_the_sections_that_all_ranks_have_completed(launcher, t
     directory, script = tmp_path / "checkpoints", launcher.script(SECTIONS_SCRIPT)
     options = ("--standalone", "--nproc-per-node=2", f"--checkpoint-dir={directory}")
     run = launcher(*options, "--checkpoint-every=5", "--memory-checkpoint-every=2", script, "stop")
-    wait_until((tmp_path / "ended").exists, "the end of section d", lambda: run.stderr)
+    wait_until((tmp_path / "in d").exists, "section d", lambda: run.stderr)
     run.signal(signal.SIGTERM)
-    wait_until(lambda: run.events("DrainRequested"), "the agent is asked to stop")
-    (tmp_path / "stopping").touch()
     assert run.wait() == 75, run.stderr
+    assert not list(directory.glob("step-*5")), "a start would leave out the section"
     run = launcher(*options, script, "go on")
     assert run.wait() == 0, run.stderr
     assert sorted(run.stdout.splitlines()) == ["0.0625 a0 b0 c0 d0", "0.0625 a1 b1 c1 d1"]
@@ -363,15 +353,14 @@ def main(job):
     model = fully_shard(torch.nn.Linear(2, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     job.protect(model=model, optimizer=optimizer)
-    while job.step < 5:
+    while job.step < 6:
         model(torch.ones(2)).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
         job.commit()
-    with job.section("evaluation"):
-        wait_at_gate(lambda: os.path.exists("checkpoints/step-00000005"))
-        job._call.context.protected.context.wait_for_writer()
-        optimizer.param_groups[0]["lr"] = 0.5
+        if job.step == 5:
+            with job.section("evaluation"):
+                optimizer.param_groups[0]["lr"] = 0.5
     wait_at_gate(lambda: False)
 
 main()
@@ -379,7 +368,7 @@ main()
 
 
 @pytest.mark.slow
-def test_a_checkpoint_is_written_again_after_a_section_of_its_step(launcher, tmp_path):
+def test_a_checkpoint_has_a_section_after_the_commit_of_its_step(launcher, tmp_path):
     directory, script = tmp_path / "checkpoints", launcher.script(REWRITTEN_SCRIPT)
     run = launcher(
         "--nproc-per-node=2", f"--checkpoint-dir={directory}", "--checkpoint-every=5", script
@@ -397,8 +386,8 @@ import os, sys, torch, resilient
 from torch.distributed.fsdp import fully_shard
 from tests.support.waiting import wait_at_gate
 
-def interrupt(sections, **_):
-    del sections.end
+def interrupt(protected):
+    del protected.confirm
     wait_at_gate(lambda: os.path.exists("stopping" if sys.argv[1:] else "ended"))
     raise RuntimeError("this rank does not learn the result of the vote")
 
@@ -409,8 +398,8 @@ def main(job):
     def evaluate():
         optimizer.param_groups[0]["lr"] = 0.5
         if (job.rank, job.generation) == (1, 0):
-            sections = job._call.context.protected.sections
-            sections.end = interrupt.__get__(sections)
+            protected = job._call.context.protected
+            protected.confirm = interrupt.__get__(protected)
     job.every(3, evaluate)
     job.protect(model=model, optimizer=optimizer)
     if job.step:
@@ -429,8 +418,8 @@ main()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ends", [False, True])
-def test_a_shard_that_has_only_voted_for_a_task_includes_it(launcher, tmp_path, ends):
-    """The job continues with the task, or writes it to its last checkpoint."""
+def test_a_task_runs_again_if_one_shard_has_missed_the_vote_after_it(launcher, tmp_path, ends):
+    """The job continues with the checkpoint before the task, or writes that one to disk."""
     options = "--nproc-per-node=2", f"--checkpoint-dir={tmp_path / 'checkpoints'}"
     script = launcher.script(VOTING_SCRIPT)
     if ends:
@@ -535,7 +524,7 @@ ENDINGS = [
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
-@pytest.mark.parametrize("commits", ["all", "sparse"])
+@pytest.mark.parametrize("commits", ["all", "auto"])
 @pytest.mark.parametrize(
     ("ending", "num_ranks"),
     [*((ending, 1) for ending in ENDINGS), ("raises loads", 2), ("updated writes", 2)],
@@ -546,7 +535,7 @@ def test_a_training_that_ends_before_a_step_saves_no_other_weights(
     """Each of the 43 steps has the gradient 1. The script leaves its loop before an update, after
     an update or after the batches. Two ranks use FSDP2.
 
-    `--commits` is a subject here, because it decides whether step 43 is committed or only counted.
+    `--commits` is a subject here, because it decides whether step 43 has a checkpoint.
     """
     directory, script = tmp_path / "checkpoints", launcher.script(WITHIN_A_STEP)
     options = (

@@ -121,7 +121,7 @@ def test_sigterm_to_all_processes_is_a_stop_without_an_error(start, how, mark, s
     assert run.code == 75 and "Traceback" not in run.text(), run.text()
     assert not [one for one in run.events("WorkerFailed") if not one["in_collective"]], run.text()
     (saved,) = job.out.parent.glob("checkpoints/step-*")
-    num_further = 16 if run.events("CommitsChosen") else 1  # until the ranks vote again
+    num_further = 16  # until the ranks vote again
     assert step <= int(saved.name.removeprefix("step-")) <= step + num_further, run.text()
 
 

@@ -75,8 +75,9 @@ def train_plainly(args: argparse.Namespace) -> None:
 
 
 def assert_not_copied(job: resilient.Job, optimizers: dict) -> None:
-    """Check that the committed step has the very tensors with which the optimizers train."""
-    kept = job._call.context.protected.live.snapshot(job.step).states.values()
+    """Check that a checkpoint reads the very tensors with which the optimizers train."""
+    job._call.steps.take_checkpoint()
+    kept = job._call.context.protected.live.committed.snapshot.states.values()
     values = tree_leaves([dict(optimizer.state) for optimizer in optimizers.values()])
     tensors = filter(torch.is_tensor, values)
     parts = {id(part) for tensor in tensors for part in plain_parts(tensor, "").values()}

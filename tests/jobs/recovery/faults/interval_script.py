@@ -1,4 +1,4 @@
-"""A training with long epochs, so that a job with sparse commits counts most of its steps.
+"""A training with long epochs, so that most of its steps only count.
 
 It has dropout, buffers, a sum for each rank, a task and a section. Without `--plain`, it runs under
 `resilient-run`. With it, it is the original for torchrun.
