@@ -200,7 +200,7 @@ class Checkpoints:
         """
         protected, step = self._protected, self._context.step
         self._context.check(self._place.generation)
-        self._votes.settle()
+        self._votes.confirm()  # a collective after the optimizer may have written wrong values
         began_s = time.monotonic()
 
         # The state is read by reference. Checksums show whether it changes before it is copied.
@@ -329,7 +329,7 @@ class Checkpoints:
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""
-        self._votes.settle()
+        self._votes.confirm()
         for hooks in self.hooks:
             hooks.check_state(waits=False)  # or replicas that differ by a NaN would become shards
         for hooks in self.hooks:

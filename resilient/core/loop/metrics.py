@@ -4,7 +4,7 @@ A line waits in the process until its values have left the GPU, and its verdict 
 then writes it, because the host may be a step ahead, and a kill would take the line along.
 
 A line with a bad verdict is dropped, also if the job does not repeat its step. It was logged after
-the optimizer, so it may show old weights or the result of an aborted collective.
+the optimizer, so it may show wrong weights or the result of an aborted collective.
 """
 
 import json

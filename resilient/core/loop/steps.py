@@ -298,7 +298,7 @@ class Steps:
             waits: wait until all shards are known to be good. False: the caller waits for all ranks
                 next, which shows the same.
         """
-        self.votes.settle()
+        self.votes.confirm_update()
         for hooks in self.hooks:
             hooks.check_state(waits=waits)
 

@@ -96,7 +96,7 @@ class Votes:
         self._generation, self._rank = generation_context.generation, generation_context.rank
         self._world_size = generation_context.world_size
         self._needs_confirmation = device.type != "cpu" and self._world_size > 1
-        self._has_voted_in_step = False
+        self._has_voted_in_step = self._has_confirmed_update = False
         self._num_votes = 0
         self._flags: torch.Tensor | None = None  # the sum of the last vote before an optimizer
         self._on_host = MaximaQueue()
@@ -142,6 +142,7 @@ class Votes:
         if not self.are_on_device:
             flags, self.next_step = flags_in(self._flags), self._read_next_step
         self.is_flagged, self._has_voted_in_step = flags >= _FLAG, True
+        self._has_confirmed_update = False
 
     def end_step(self) -> None:
         """Note the end of a step. A later vote confirms its remaining collectives."""
@@ -217,8 +218,15 @@ class Votes:
 
     @waits.reported
     def exchange_flags(self, flags: int) -> int:
-        """Vote for a checkpoint, and return each of these bits that any rank has set."""
-        return self._vote_on_host(VotePlace.CHECKPOINT, flags) if self._has_voters() else flags
+        """Vote for a checkpoint, and return each of these bits that any rank has set.
+
+        `confirm` has preceded the read. Without a collective since then, the rank does not wait for
+        its device, on which the copy of the checkpoint runs beside the next step.
+        """
+        if not self._has_voters():
+            return flags
+        after_device = self._on_device is None or not nccl.coverage.has_all()
+        return self._vote_on_host(VotePlace.CHECKPOINT, flags, after_device=after_device)
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error. In any case, no
@@ -228,14 +236,26 @@ class Votes:
         else:
             self._read_cast()
 
+    def confirm_update(self) -> None:
+        """Confirm the collectives in and after the newest optimizer step, which may have written
+        to the state. Only the first call after this step is collective."""
+        self.settle()
+        if self._needs_confirmation and not self._has_confirmed_update:
+            self._has_confirmed_update = True
+            self._confirm_own()
+
     @contextmanager
     def in_section(self) -> Iterator[None]:
-        """Confirm the collectives of the block. If it has none, the rank votes without waiting."""
+        """Confirm the collectives of the block."""
         if not self._needs_confirmation:
             yield
             return
         with self.voting_at_error(VotePlace.SECTION):
             yield
+        self._confirm_own()
+
+    def _confirm_own(self) -> None:
+        """Vote, but wait for the other ranks only if this one has an unconfirmed collective."""
         if not nccl.coverage.has_all():
             self.wait_for_all()
         elif self._has_voters():
@@ -253,10 +273,10 @@ class Votes:
                     self._cast(place, flag=_FLAG, after_device=True)
             raise
 
-    def _vote_on_host(self, place: VotePlace, flag: int = 0) -> int:
+    def _vote_on_host(self, place: VotePlace, flag: int = 0, *, after_device: bool = True) -> int:
         """Vote over gloo, and return the flags that any rank has raised."""
         self._context.check(self._generation)
-        self._cast(place, flag=flag, after_device=True)
+        self._cast(place, flag=flag, after_device=after_device)
         flags = self._read_cast()
         self._places.clear()
         if self._needs_confirmation:

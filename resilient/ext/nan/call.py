@@ -165,6 +165,7 @@ class Anomalies(CallExtension):
         if self._watch is None or self._scanned_step == step + 1:
             return
         self._steps.vote_for_step(None)  # other ranks may still wait before their optimizers
+        self._steps.votes.confirm_update()
         wrong = self._watch.end_step(step, self._poison.in_objects(step + 1))
         self._steps.leave_with(wrong and replace(wrong, was_skipped=self._skipping.is_skipped))
         self._scanned_step = step + 1
