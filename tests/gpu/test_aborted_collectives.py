@@ -1,4 +1,4 @@
-"""No value of an aborted collective becomes part of a committed step, on any rank.
+"""No value of an aborted collective becomes part of a checkpoint, on any rank.
 
 `RESILIENT_SEED=N` repeats the choices, but the moments depend on the machine.
 """
@@ -61,8 +61,8 @@ def test_ranks_die_at_random_moments(launch, num_ranks, arguments, num_kills):
 
 PLACES = {
     "gradients": (),
-    "gradients, with a gate": ("--fused",),
     "in-place": (),
+    "update": (),
     "after-step": ("--collectives", "after-step"),
     "after-step, for the first time": (),
     "optimizer": ("--collectives", "optimizer"),
@@ -75,7 +75,8 @@ PLACES = {
 
 
 @pytest.mark.parametrize(
-    "place", [pytest.param(its, marks=[pytest.mark.gpu_core] * ("gate" in its)) for its in PLACES]
+    "place",
+    [pytest.param(its, marks=[pytest.mark.gpu_core] * (its == "gradients")) for its in PLACES],
 )
 def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     """Rank 1 dies, rank 2 is aborted, and rank 0 hears of this only after it has the result."""
@@ -83,16 +84,10 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     if IS_EMULATED:  # a real GPU may keep rank 0 waiting until it is aborted
         arguments += ("--late-after-garbage",)
     num_ranks = 4 if place == "subgroup" else 3
-    # If every rank has changed its state, the job continues from a memory checkpoint.
-    options = ("--memory-checkpoint-every=2",)
-    run = launch(*options, script=COUNTING, arguments=arguments, num_ranks=num_ranks).wait()
+    run = launch("--commits=all", script=COUNTING, arguments=arguments, num_ranks=num_ranks).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert not wrong_states(run)
+    assert not wrong_states(run) and not run.events("WorkerFailed"), run.text()
     assert (run.out / "garbage-0").exists() or not IS_EMULATED, "the test cannot fail"
-    if "--fused" in arguments:  # rank 0 has passed its optimizer, and still has its state
-        offers = run.reported_copies("WorkerInterrupted")
-        assert [(copies[0].source, copies[0].step) for copies in offers] == [("live", 5)] * 2
-        assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 5, run.text()
 
 
 def test_a_word_that_meets_a_collective_of_the_script_ends_the_generation(launch):
@@ -114,15 +109,6 @@ def test_a_step_in_which_a_wait_of_torch_aborts_is_repeated(launch, tmp_path, wa
     run = job.wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert run.plans()[-1].resume_point.step <= int((tmp_path / "struck").read_text()), run.text()
-
-
-def test_an_abort_between_the_vote_and_the_commit_loses_no_step(launch):
-    """The job has no checkpoint to which it could return."""
-    arguments = ("--steps=8", "--strike=slow-commit")
-    job = launch("--memory-checkpoint-every=0", script=COUNTING, arguments=arguments, num_ranks=3)
-    run = job.wait()
-    assert run.code == 0 and run.generations == 2 and not wrong_states(run), run.text()
-    assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 6, run.text()
 
 
 def test_one_rank_handles_an_error_of_its_section(launch):

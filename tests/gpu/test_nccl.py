@@ -219,7 +219,7 @@ def test_messages_arrive_after_an_abort_has_interrupted_a_batch_of_them(python: 
 
 
 def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
-    """A rank that seems to have started none commits without waiting for the vote."""
+    """A rank that seems to have started none goes on without waiting for a vote."""
     python(
         """
         import torch.distributed as dist
@@ -241,10 +241,10 @@ def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
             "functional.reduce_scatter_single(x, 'sum', 0, world).wait()",
             "dist.batch_isend_irecv([dist.P2POp(dist.isend, x, 0), dist.P2POp(dist.irecv, y, 0)])",
         ):
-            nccl.unconfirmed.clear()
-            before = nccl.num_started()
+            nccl.coverage.extend(None)
+            assert nccl.coverage.has_all()
             eval(call)
-            assert nccl.unconfirmed or nccl.num_started() > before, call
+            assert not nccl.coverage.has_all(), call
         groups.leave()
         """
     )
@@ -264,22 +264,19 @@ def test_an_abort_spoils_a_vote_that_is_queued_behind_another_stream(python: Any
         nccl_hooks.take_over_groups(device, lambda: False)
         groups.join_alone(device)
         words, word = DeviceWords(device), word_of("", 0, 1)
-        assert words.add_up(word, words.add_up(word, None)).wait()
-        assert not words.add_up(word, words.add_up(word_of("", 0, 2), None)).wait()
-        for world_size in 1, 2:
-            words.send(word_of("", 0, world_size), None)
-            torch.cuda.synchronize()
-            assert words.may_give_token() == words.add_up(word, None).wait() == (world_size == 1)
+        total = torch.zeros((), dtype=torch.int64).pin_memory()
+        assert not words.add_up(word_of("", 0, 2), total).wait()
+        assert words.add_up(word, total).wait() and words.may_give_token()
         libc, semaphore, side = ctypes.CDLL(None), (ctypes.c_int64 * 8)(), torch.cuda.Stream()
         libc.sem_init(semaphore, 0, 0)
         name = "{"cudaLaunchHostFunc" if IS_EMULATED else "cuLaunchHostFunc"}"
         cuda_driver.call(name, ctypes.c_void_p(side.cuda_stream), libc.sem_wait, semaphore)
-        verdict = words.add_up(word, None)
+        verdict = words.add_up(word, total)
         assert verdict.poll() is None
         threading.Thread(target=lambda: {abort}).start()
         wait_until(lambda: not nccl.aborts.alive, "the abort")
         libc.sem_post(semaphore)
-        assert not verdict.wait()
+        assert not verdict.wait() and not words.may_give_token()
         os._exit(0)
         """
     )
@@ -305,63 +302,10 @@ def test_a_script_can_abort_only_confirmed_operations_without_harm(python: Any) 
                 verdict.poll = lambda: is_good
             dist.all_reduce(x)
             group.abort()
-            first = DeviceWords(device).add_up(word_of("", 0, 1), None)
+            total = torch.zeros((), dtype=torch.int64).pin_memory()
+            first = DeviceWords(device).add_up(word_of("", 0, 1), total)
             assert first.wait() == (is_covered and is_good)
         os._exit(0)
-        """
-    )
-
-
-def test_the_ranks_pause_at_the_first_vote_before_which_all_have_heard(launch: Any, tmp_path: Path):
-    """A host that has not heard may run on behind its gate, and write what it cannot take back."""
-    script = Path(__file__).parents[1] / "jobs/recovery/stopping/stopping_script.py"
-    options = f"--checkpoint-dir={tmp_path / 'disk'}", "--spares=0"
-    run = launch(*options, script=script, arguments=("--how=hears early",), num_ranks=2).wait()
-    steps = [int(path.name.removeprefix("step-")) for path in tmp_path.glob("disk/step-*")]
-    assert (run.code, steps) == (75, [5]), run.text()
-
-
-def test_a_gate_gives_the_bits_of_torch_or_changes_nothing(python: Any) -> None:
-    python(
-        """
-        import functools
-        from torch.distributed.fsdp import fully_shard
-        from torch.optim import SGD, Adam, AdamW
-        from resilient.core.devices import groups
-        from resilient.core.devices.gate import Gate, has_gate
-        from resilient.core.state.snapshot import local_of
-        from resilient.core.state.verdict import Verdict
-        groups.join_alone(device := groups.pick_device(0))
-
-        def train(make, wrap, scales, *steps):
-            torch.manual_seed(0)
-            model, gate = wrap(torch.nn.Linear(2, 2, device=device)), Gate()
-            optimizer = make(model.parameters(), fused=True)
-            scaler = torch.amp.GradScaler(enabled=scales)
-            assert has_gate(optimizer)
-            optimizer.register_step_pre_hook(lambda *_: verdict and gate.attach(optimizer, verdict))
-            optimizer.register_step_post_hook(gate.detach)
-            for value, is_good in steps:
-                verdict = None if is_good is None else Verdict(torch.tensor(is_good, device=device))
-                scaler.scale(model(torch.full((2,), value, device=device)).sum()).backward()
-                scaler.step(optimizer), scaler.update(), optimizer.zero_grad()
-                assert not hasattr(optimizer, "found_inf")
-            rows = [(param, *state.values()) for param, state in optimizer.state.items()]
-            return [local_of(tensor).tolist() for row in rows for tensor in row]
-
-        plain, sgd = lambda model: model, functools.partial(SGD, momentum=0.9)
-        for case in (Adam, plain, True), (sgd, plain, False), (AdamW, fully_shard, False):
-            overflows = [(torch.inf, 1), (torch.inf, 0)] * case[2]
-            right = train(*case, (1.0, None), (2.0, None))
-            assert right and train(*case, (1.0, 1), (5.0, 0), *overflows, (2.0, 1)) == right, case
-
-        class Own(AdamW):
-            def step(self): ...
-
-        on_device, on_host = torch.ones(1, device=device), torch.ones(1)
-        assert not has_gate(AdamW([on_device])) and not has_gate(Own([on_device], fused=True))
-        assert not has_gate(AdamW([on_device, on_host], fused=True))
-        groups.leave()
         """
     )
 

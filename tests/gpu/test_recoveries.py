@@ -44,22 +44,23 @@ def test_shards_survive_a_kill_and_move_to_fewer_ranks(launch, unbroken):
     compare(run.out, unbroken_on_mesh(unbroken, "shard_data=True", 3).out, num_untold=1)
 
 
-# ---------------------------------------------------------------- the provisional commit
+# ---------------------------------------------------------------- a host that is ahead
 
 
 @only_emulated
 @pytest.mark.parametrize("layout", ["ddp", slow("fsdp")])
-def test_faults_and_a_stop_lose_no_provisional_step(launch, unbroken, tmp_path, layout):
+def test_faults_and_a_stop_change_no_value(launch, unbroken, tmp_path, layout):
     """The host is ahead of its device at each of them."""
     script = SCRIPT.parent / "faults" / "ahead_script.py"
     options = (f"--checkpoint-dir={tmp_path / 'checkpoints'}", "--memory-checkpoint-every=8")
     kills = ("--inject=kill:rank=1,step=21",) if layout == "ddp" else ()
     job = {"script": script, "num_ranks": 2}
     first = launch(*options, *kills, arguments=(layout, "--with-faults"), **job).wait()
-    assert first.code == 75 and "provisional at step" in first.stdout, first.text()
-    assert [plan.resume_point.step for plan in first.plans()] == [0, 13, 21][: 2 + len(kills)]
+    assert first.code == 75 and "ahead at step" in first.stdout, first.text()
+    assert [plan.resume_point.step for plan in first.plans()] == [0, 8, 16][: 2 + len(kills)]
     last = launch(*options, arguments=(layout,), **job).wait()
-    assert last.code == 0 and last.plans()[0].resume_point.step == 28, last.text()
+    # One rank has called job.stop() in step 27, and the others read its flag a step later.
+    assert last.code == 0 and last.plans()[0].resume_point.step == 29, last.text()
     expected = unbroken(layout, **job)
     assert_same_state(last, expected)
     assert logged(first) | logged(last) == logged(expected) and len(logged(expected)) == 60
@@ -346,8 +347,7 @@ def test_recoveries_take_no_more_memory_and_compile_nothing(launch, unbroken, ar
 
 @only_emulated
 @pytest.mark.slow
-@pytest.mark.parametrize("has_batch_norm", [False, True])
-def test_a_healthy_step_reads_only_buffers_and_a_digest(launch, emulated_gpus, has_batch_norm):
+def test_a_counted_step_reads_only_its_vote(launch, emulated_gpus):
     """The difference between a long and a short run is what the further steps have cost.
 
     Both runs end in the third epoch, because the first and the last step of an epoch cost more.
@@ -356,15 +356,14 @@ def test_a_healthy_step_reads_only_buffers_and_a_digest(launch, emulated_gpus, h
     seen: set[int] = set()
     totals = []
     for num_steps in (22, 29):
-        arguments = ("--steps", str(num_steps), *["--no-batch-norm"] * (not has_batch_norm))
+        arguments = ("--steps", str(num_steps))
         job = launch("--memory-checkpoint-every=0", arguments=arguments, num_ranks=2)
         assert job.wait().code == 0
         new = {pid: usage for pid, usage in emulator.usages(emulated_gpus) if pid not in seen}
         seen |= new.keys()
         totals.append(sum(usage.to_host_bytes for usage in new.values()))
     per_step = (totals[1] - totals[0]) / (2 * 7)
-    num_bytes = 5 * has_batch_norm * (2 * 48 * 4 + 8)  # two tails, with the values to compare
-    assert 0 < per_step - num_bytes < 4 * 16 << 10  # each tail has two digests
+    assert 16 <= per_step <= 32  # the sum and the verdict, and the loss that the script reads
 
 
 # ---------------------------------------------------------------- threads and graphs of a script

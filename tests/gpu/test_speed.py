@@ -206,10 +206,11 @@ def check_variant(name: str, first: StepStart, last: StepStart, facts: dict[str,
     env, has_votes = VARIANTS[name]
     num_steps = last.step - first.step
     assert num_steps >= NUM_STEPS
-    # A commit has a second vote. Only a job with memory checkpoints can leave out commits.
-    most = 2 * num_steps * has_votes * (NUM_RANKS > 1)
-    assert (most // 2 if name == DEFAULTS else most) <= last.num_votes - first.num_votes <= most
-    assert last.num_gpu_waits == first.num_gpu_waits
+    num_votes = last.num_votes - first.num_votes
+    num_waits = last.num_gpu_waits - first.num_gpu_waits
+    # A checkpoint has two further votes, and waits for the GPU before the first one.
+    assert num_votes == (num_steps + 2 * num_waits) * has_votes * (NUM_RANKS > 1)
+    assert num_waits == (last.num_checkpoints - first.num_checkpoints) * (NUM_RANKS > 1)
     assert (last.num_checkpoints > first.num_checkpoints) == (name == DEFAULTS)
     for variable, ours in OUR_SETTINGS.items():
         assert facts.get(variable) == (None if name == PLAIN else env.get(variable, ours))
@@ -279,20 +280,17 @@ def test_a_healthy_step_and_a_recovery(launcher, figure, size, monkeypatch, tmp_
 
 @only_emulated
 @needs_gpus(2)
-@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
-def test_a_usual_step_waits_only_for_a_verdict(launcher, tmp_path, kind):
-    """It counts the waits of a committed step, so it commits each one."""
-    options = ["--commits=all", "--memory-checkpoint-every=28"]
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2", "DDP with job.commit"])
+def test_a_counted_step_waits_only_for_the_verdict_before(launcher, tmp_path, kind):
+    options = ["--memory-checkpoint-every=1000"]  # the times of the emulator would choose otherwise
     script, arguments = SCRIPT.with_name("counting_script.py"), (kind, str(tmp_path))
     run = Launch(launcher, *options, script=script, arguments=arguments, num_ranks=2).wait()
     assert (run.code, run.generations) == (0, 1), run.text()
-    previous_verdict, own_verdict = {"num_old_waits": 1}, {"num_fresh_waits": 1}
-    expected = {"fused": previous_verdict, "scaler": previous_verdict, "foreach": own_verdict}
-    expected["zeroed"] = previous_verdict
+    expected = {row: {"num_old_waits": 1} for row in ("fused", "zeroed", "scaler", "foreach")}
     for rank in range(2):
         rows = json.loads((tmp_path / f"counts-{rank}.json").read_text())
-        # The agreement on a memory checkpoint shows that the runtime's own group is counted.
-        assert any("num_gloo_operations" in counts for counts in rows.pop("start")[20:30])
+        # The vote for a checkpoint shows that the runtime's own group is counted.
+        assert any("num_gloo_operations" in counts for counts in rows.pop("start"))
         found = {name: steps[-4:] for name, steps in rows.items()}
         assert found == {name: [counts] * 4 for name, counts in expected.items()}
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.gpu import IS_EMULATED
-from tests.gpu.kills.orders import COPY_EVERY, KillOrder, read_notes
+from tests.gpu.kills.orders import KillOrder, read_notes
 from tests.jobs.launcher.harness import Launcher, event_of
 from tests.support.seeds import SEED
 from tests.support.torchrun import torchrun
@@ -30,6 +30,7 @@ from tests.support.warm import ROOT, WarmServer, start_server
 SCRIPT = Path(__file__).with_name("script.py")
 HABITS = (
     "ddp log",
+    "ddp foreach saves",
     "fsdp log lag",
     "ddp scaler accumulate kept",
     "ddp sgd sections lag",
@@ -40,31 +41,20 @@ HABITS = (
     "tensor after lag",
     "pipeline sections",
     "ddp scaler seldom",
-    "ddp average",
+    "ddp sgd average seldom after",
     "ddp foreach average scaler after sections",
 )
-"""The kinds of jobs; see script.py. The last two never gate their optimizer, and the one before
-them stops doing so when it has noticed its write."""
-SPARSE_HABITS = (
-    "sparse ddp foreach saves",
-    "sparse fsdp log lag",
-    "sparse ddp log",
-    "sparse ddp scaler accumulate kept",
-    "sparse ddp sgd average seldom after",
-    "sparse hsdp accumulate log",
-    "sparse tensor after lag",
-    "sparse pipeline sections",
-)
+"""The kinds of jobs; see script.py."""
+COMMITS = "auto", "all"
 FALSE_ALARMS = "killing rank", "have begun to differ", "NaN", "CheckpointCorrupt"
 """Signs that garbage has passed the vote, and that only a later check has saved the bits."""
 MAX_FAULTS_IN_JOB = 50
 COUNTS = (
     "faults",
     "kills",
-    "faults behind a gate",  # a survivor had gated its last optimizer step
-    "faults in counted steps",
+    "faults after counted steps",  # the newest step of a survivor had no checkpoint
+    "faults in checkpoints",  # a survivor had read its state, and the ranks had not voted yet
     "bad verdicts before the abort",  # ranks that got one before they had begun any abort
-    "commits taken back",
     "split verdicts",  # votes whose verdict was good on one rank, and bad on another one
     "returns to checkpoints",  # faults after which a confirmed step was repeated
     "repeated steps",  # of these faults
@@ -87,8 +77,13 @@ class KillResult(NamedTuple):
     resumed: list[int]
 
 
+def with_commits(habits: Sequence[str], commits: Sequence[str] = COMMITS) -> list[str]:
+    """Return each kind of job with each of these values of `--commits`."""
+    return [f"{kind} all" if value == "all" else kind for kind in habits for value in commits]
+
+
 def orders_for(
-    num_faults: int, seed: int, habits: Sequence[str] = HABITS, mutant: str = ""
+    num_faults: int, seed: int, habits: Sequence[str], mutant: str = ""
 ) -> list[KillOrder]:
     """Divide the faults evenly among jobs of these kinds."""
     kinds = list(habits) * -(-num_faults // (MAX_FAULTS_IN_JOB * len(habits)))
@@ -116,13 +111,11 @@ def run(order: KillOrder, out: Path) -> KillResult:
 def _run_with_faults(order: KillOrder, out: Path) -> tuple[str, int]:
     """Return the error of the job or "", and the number of ranks that SIGKILL has ended."""
     options = ["--standalone", f"--nproc-per-node={order.num_ranks}"]
-    options += [f"--memory-checkpoint-every={COPY_EVERY}"]
     options += ["--slow-ranks=off"]
     options += ["--hang-timeout=off"]  # the test's clock finds a hang
-    if order.has("sparse"):
-        options += ["--commits=sparse"]
-    elif order.windows:  # they are moments of a provisional commit, which a counted step lacks
-        options += ["--commits=all"]
+    options += ["--commits=all"] if order.has("all") else []
+    if order.windows:  # in a step with a checkpoint, the hosts would wait for their GPUs
+        options += ["--memory-checkpoint-every=1000"]
     options += ["--replace=no"] if order.has("shrink") else []
     with closing(WarmServer()) as warm:
         launcher = Launcher(warm, out)
@@ -177,13 +170,12 @@ def _count(path: Path, resumed: dict[int, int]) -> Counter[str]:
         # A good verdict in a step shows that all ranks have confirmed the step before.
         num_repeated = max(0, max(good, default=(0,))[0] - resumed[generation])
         counts["faults"] += 1
-        counts["faults behind a gate"] += any(note["is_gated"] for note in notes)
-        counts["faults in counted steps"] += any(note["is_counted"] for note in notes)
+        counts["faults after counted steps"] += any(note["is_counted"] for note in notes)
+        counts["faults in checkpoints"] += any(note["is_in_checkpoint"] for note in notes)
         counts["bad verdicts before the abort"] += sum(note["was_misled"] for note in notes)
         counts["split verdicts"] += bool(good & bad)
         counts["returns to checkpoints"] += num_repeated > 0
         counts["repeated steps"] += num_repeated
-    counts["commits taken back"] = len(read_notes(path, "taken back"))
     return counts
 
 
@@ -197,9 +189,8 @@ def main() -> int:
     add("--kills", type=int, default=100, help="without the second kills of some faults")
     add("--seed", type=int, default=SEED)
     add("--habits", nargs="+", help="kinds of jobs, such as 'fsdp log'")
-    add("--sparse", action="store_true", help="the kinds with sparse commits")
-    mutants = "vote", "gate", "guard"
-    add("--mutant", default="", choices=mutants, help="leave this out")
+    add("--commits", nargs="+", choices=COMMITS, default=COMMITS, help="default: both")
+    add("--mutant", default="", choices=("vote", "guard"), help="leave this out")
     add("--jobs", type=int, default=2, help="at a time")
     add("--logs", type=Path, default=ROOT / "build" / "kills", help="for the jobs that are wrong")
     options = parser.parse_args()
@@ -211,7 +202,7 @@ def main() -> int:
         pool, jobs = ThreadPoolExecutor(options.jobs), {}
         stack.callback(pool.shutdown, cancel_futures=True)
         stack.callback(stack.enter_context(start_server()).kill)  # this also ends the jobs
-        habits = options.habits or (SPARSE_HABITS if options.sparse else HABITS)
+        habits = with_commits(options.habits or HABITS, options.commits)
         for order in orders_for(options.kills, options.seed, habits, options.mutant):
             out = Path(tempfile.mkdtemp(prefix=f"{order.seed}-", dir=base))
             jobs[pool.submit(run, order, out)] = order, out

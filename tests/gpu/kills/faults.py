@@ -16,16 +16,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from resilient.core.devices.gate import Gate
-from resilient.core.loop.sparse import SparseCommits
 
 import resilient
 from resilient.core.devices.words import DeviceWords, Word
+from resilient.core.loop.votes import Votes
 from resilient.core.patches import around, patch
 from resilient.core.process.agent_client import AgentClient
-from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.verdict import Verdict
-from tests.gpu.kills.orders import COPY_EVERY, KillOrder, read_notes, window_step, write_note
+from tests.gpu.kills.orders import KillOrder, read_notes, window_step, write_note
 from tests.support.waiting import wait_at_gate
 
 LIBRARIES = ctypes.CDLL(None)
@@ -35,7 +33,6 @@ MAX_LATE_S = 0.15
 
 WINDOWS = {
     "ahead": (),  # the GPU of the victim has not begun the backward pass
-    "updated": (),  # it has made the update, but has written nothing of the commit
     "done": (),  # it has done all of the step
     "bad on a survivor": (2,),
     "bad on the victim": (1,),
@@ -43,22 +40,17 @@ WINDOWS = {
     "bad on all": (0, 1, 2),
 }
 """Moments at which rank 1 dies, with the ranks that get a wrong sum in the vote. In each of them,
-all hosts have committed the step before any GPU has voted."""
+all hosts have counted the step before any GPU has voted."""
 
 
 def _trust_own_word(add_up: Any, words: DeviceWords, word: Word, *args: Any) -> Verdict:
     add_up(words, word, *args)
-    return Verdict((words._queue(word, None) != 0).long())
+    return Verdict((words._alive.to(words._device, non_blocking=True) != 0).long())
 
 
 MUTANTS = {
     "vote": (DeviceWords, "add_up", _trust_own_word),
-    "gate": (Gate, "attach", lambda *_: None),
-    "guard": (
-        SparseCommits,
-        "_when_confirmed",
-        lambda _, sparse, save, *args, **more: save(*args, **more),
-    ),
+    "guard": (Votes, "guard_saves", lambda *_: None),
 }
 """The patches that take one part of the protocol away."""
 
@@ -82,7 +74,7 @@ class _Strike:
     def __init__(self, job: resilient.Job, path: Path) -> None:
         self.job, self.path = job, path
         self.verdicts: deque[tuple[tuple[int, int], Verdict]] = deque(maxlen=4)
-        self.gated_step, self.was_misled, self.has_heard = -1, False, False
+        self.was_misled = self.has_heard = False
 
     def note(self, kind: str, **values: Any) -> None:
         write_note(
@@ -101,9 +93,9 @@ class _Strike:
 
     def leave(self) -> None:
         """Note what this rank knows, because the train function has been interrupted."""
-        last_step = max((step for (step, _), _ in self.verdicts), default=None)
-        seen = {"is_gated": self.gated_step == last_step, "was_misled": self.was_misled}
-        seen["is_counted"] = self.job._call.steps.commits.is_behind
+        checkpoints = self.job._call.steps.checkpoints
+        seen = {"is_counted": checkpoints.step < self.job.step, "was_misled": self.was_misled}
+        seen["is_in_checkpoint"] = checkpoints.is_open
         seen |= {"good": self.votes_with(True), "bad": self.votes_with(False)}
         self.note("left", step=self.job.step, **seen)
 
@@ -111,10 +103,6 @@ class _Strike:
         verdict = below(words, word, *args)
         self.verdicts.append(((self.job.step, word.all_tokens), verdict))
         return verdict
-
-    def attach(self, below: Any, *args: Any) -> None:
-        self.gated_step = self.job.step
-        below(*args)
 
     def abort(self, below: Any, *args: Any) -> None:
         if not self.has_heard:
@@ -127,19 +115,16 @@ class _Strike:
 class _RandomStrike(_Strike):
     """Kills a rank at any moment of two steps. Sometimes, another rank dies during the abort."""
 
-    def __init__(self, job: resilient.Job, path: Path, order: KillOrder) -> None:
+    def __init__(self, job: resilient.Job, path: Path, seed: int) -> None:
         super().__init__(job, path)
-        seed = order.seed
         draw = random.Random(f"{seed} {job.generation}")
         victim = draw.randrange(job.world_size)
         self.distance = (job.rank - victim) % job.world_size
         self.is_late = draw.random() < 0.8 and self.distance == 2
         self.dies_too = draw.randint(1, 16) == self.distance
-        # A gate needs two commits and a checkpoint. Three faults without a new step end a job.
-        reached = max((note["step"] for note in read_notes(path, "left")), default=COPY_EVERY)
-        self.struck_step = max(job.step + draw.choice((2, 3, 3, 3)), reached + 2)
-        if order.has("sparse"):  # they begin with a checkpoint, and spare the steps near a fault
-            self.struck_step = max(job.step + COPY_EVERY + draw.randint(2, 5), reached + 5)
+        # The two steps after a fault get checkpoints. Three faults without a new step end a job.
+        reached = max((note["step"] for note in read_notes(path, "left")), default=2)
+        self.struck_step = max(job.step, reached) + draw.randint(2, 7)
         self.draw = random.Random(f"{seed} {job.generation} {job.rank}")
         self.began_s, self.step_s = time.monotonic(), 0.05  # of the shortest step
 
@@ -169,9 +154,9 @@ class _RandomStrike(_Strike):
 class _WindowStrike(_Strike):
     """Kills rank 1 in one of the `WINDOWS`."""
 
-    def __init__(self, job: resilient.Job, path: Path, window: str) -> None:
+    def __init__(self, job: resilient.Job, path: Path, window: str, step: int) -> None:
         super().__init__(job, path)
-        self.window, self.struck_step = window, window_step(job.step)
+        self.window, self.struck_step = window, step
         self.semaphore = (ctypes.c_long * 4)()
         assert LIBRARIES["sem_init"](self.semaphore, 0, 0) == 0
 
@@ -182,14 +167,12 @@ class _WindowStrike(_Strike):
             call_on_gpu(LIBRARIES["sem_wait"], self.semaphore)
         elif place == (0, "stepped"):
             self.updated = torch.cuda.current_stream().record_event()
-            if is_victim and self.window == "updated":
-                call_on_gpu(LIBRARIES["pause"], None)
         elif place == (1, "batch"):
-            self.meet("committed")
+            self.meet("counted")
             if not (is_victim and self.window == "ahead"):
                 LIBRARIES["sem_post"](self.semaphore)
             if self.window != "ahead":
-                (self.updated if self.window == "updated" else torch.cuda).synchronize()
+                torch.cuda.synchronize()
                 self.meet("voted")
             if is_victim:
                 self.leave()
@@ -215,20 +198,13 @@ class _WindowStrike(_Strike):
             self.was_misled = bool(self.votes_with(False))
 
 
-def install(order: KillOrder, path: Path) -> None:
+def install(order: KillOrder) -> None:
     """Prepare a process before its first generation."""
-
-    def settle(below: Any, live: LiveState) -> None:
-        committed = live.committed
-        below(live)
-        if live.committed is not committed:
-            write_note(path, kind="taken back", step=committed.step)
 
     def enter(below: Any, client: AgentClient, generation: int, *args: Any) -> None:
         os.environ["EMULATOR_GARBAGE"] = "2132"[generation % 4]  # each communicator reads it
         below(client, generation, *args)
 
-    _wrap(LiveState, "settle", settle)
     _wrap(AgentClient, "enter", enter)
     if order.mutant:
         _wrap(*MUTANTS[order.mutant])
@@ -251,11 +227,11 @@ def of_generation(
     if (number := num_before(job, path)) == order.num_faults:
         strike = _Strike(job, path)
     elif order.windows:
-        strike = _WindowStrike(job, path, order.windows[number])
+        strike = _WindowStrike(job, path, order.windows[number], window_step(number))
     else:
-        strike = _RandomStrike(job, path, order)
+        strike = _RandomStrike(job, path, order.seed)
     with ExitStack() as patches:
-        for owner, name in (DeviceWords, "add_up"), (Gate, "attach"), (AgentClient, "abort"):
+        for owner, name in (DeviceWords, "add_up"), (AgentClient, "abort"):
             patch(owner, name, around(getattr(strike, name)), until=patches)
         try:
             yield strike.reach

@@ -1,13 +1,10 @@
 """What the campaign tells the ranks of a job, and the notes with which they answer."""
 
-import itertools
 import json
 import math
 from pathlib import Path
 from typing import Any, NamedTuple
 
-COPY_EVERY = 8
-"""The steps between two memory checkpoints."""
 MESHES = {"hsdp": (1, 4, 1), "tensor": (1, 2, 2), "pipeline": (2, 2, 1)}
 """The habits that need a mesh, with the sizes of its axes pp, dp and tp."""
 
@@ -41,11 +38,10 @@ class KillOrder(NamedTuple):
         return math.prod(self.mesh or [3])
 
 
-def window_step(first_step: int) -> int:
-    """Return a usual step after the first memory checkpoint of a generation. At each power of two,
-    the ranks would compare their values."""
-    steps = itertools.count(first_step + COPY_EVERY + 3)
-    return next(step for step in steps if step.bit_count() > 1 and (step + 1).bit_count() > 1)
+def window_step(num_before: int) -> int:
+    """Return the step of the fault that follows so many others. It gets no checkpoint, because it
+    is neither near another fault nor at a power of two."""
+    return 11 + 8 * num_before
 
 
 def write_note(path: Path, **note: Any) -> None:

@@ -18,7 +18,7 @@ The habits add the rest:
     after        a collective after the optimizer
     sections     `job.section` and `job.every`, both with a collective
     log          `job.log` of a tensor
-    sparse       sparse commits, and most faults come in a step that is only counted
+    all          `--commits all`, where other jobs have the default options
     saves        a `state_dict()` after each optimizer step, whose values must be right
     lag          each kernel is late, also in a recovery, and not only the steps before a kill
 
@@ -187,7 +187,7 @@ class Training:
         """Run the code after the optimizer step."""
         self.optimizer.zero_grad()
         self.scheduler.step()
-        bias = self.net[1].bias  # it shows an update that the gate has withheld
+        bias = self.net[1].bias  # it shows an update with wrong gradients
         if ORDER.mesh:  # the stages and the shards have different ones
             bias = self.optimizer.state[bias]["step"]
         self.sums.bias += (bias.to_local() if isinstance(bias, DTensor) else bias).sum()
@@ -265,7 +265,7 @@ if LAUNCHER == "torchrun":
 else:
     from tests.gpu.kills import faults
 
-    faults.install(ORDER, OUT / "faults")
+    faults.install(ORDER)
     degrees = {"pipeline": (NUM_STAGES,), "tensor": (TENSOR_SIZE,), "min_world_size": 4}
     degrees |= {"shard_data": ORDER.has("hsdp") and 2, "pipeline_microbatches": NUM_STAGES}
     resilient.train(train, parallel=ORDER.mesh and resilient.Parallel(**degrees))()

@@ -102,23 +102,23 @@ def test_an_abort_that_fails_costs_only_the_steps_since_the_newest_copy(struck, 
 @pytest.mark.slow
 def test_an_abort_that_takes_seconds_costs_no_survivor(struck):
     run = struck(EMULATOR_ABORT_MS="8000")
-    assert first_steps(run) == [0, 11] and "killing rank" not in run.stderr, run.text()
+    assert first_steps(run) == [0, 8] and "killing rank" not in run.stderr, run.text()
 
 
 @only_emulated
 @pytest.mark.parametrize("linger_s", [nightly(30), slow(8)])
 def test_a_replacement_waits_for_the_memory_of_the_killed_process(struck, linger_s):
     run = struck(EMULATOR_LINGER_MS=str(1000 * linger_s), EMULATOR_MEMORY_MIB="800")
-    assert first_steps(run) == [0, 11] and "waits up to 40 s" in run.stderr, run.text()
+    assert first_steps(run) == [0, 8] and "waits up to 40 s" in run.stderr, run.text()
 
 
 @only_emulated
 @pytest.mark.slow
 def test_a_replacement_waits_for_an_exclusive_gpu(struck):
     run = struck(EMULATOR_LINGER_MS="8000", EMULATOR_EXCLUSIVE="1")
-    assert first_steps(run) == [0, 11] and "waits up to 40 s" in run.stderr, run.text()
+    assert first_steps(run) == [0, 8] and "waits up to 40 s" in run.stderr, run.text()
 
 
 def test_a_build_for_amd_needs_no_driver_of_nvidia(struck):
     run = struck("amd")
-    assert first_steps(run) == [0, 11] and "CUDA" not in run.stderr, run.text()
+    assert first_steps(run) == [0, 8] and "CUDA" not in run.stderr, run.text()

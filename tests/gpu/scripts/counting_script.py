@@ -6,7 +6,6 @@ wait is left out because its event has already been reached.
 
 import json
 import sys
-import threading
 from collections import Counter, defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -19,11 +18,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient.core.loop.between_steps.stopping import _StopPoll
+from resilient.core.loop import checkpoints
 
 KIND, OUT = sys.argv[1:]
-# The gate needs a memory checkpoint, and the job compares its replicas at each power of two.
-COPY_EVERY, STEPS_PER_ROW = 28, 6
+STEPS_PER_ROW = 6  # the rows lie between two powers of two, which get checkpoints
 ROWS = [*["start"] * 6, "fused", "zeroed", "scaler", "foreach"]
 WAITS = "num_drains", "num_fresh_waits", "num_old_waits", "num_sync_copies"
 
@@ -39,7 +37,7 @@ def counts_of(clock) -> Counter:
 
 @resilient.train
 def main(job: resilient.Job) -> None:
-    _StopPoll.SLOW_SHARE = float("inf")
+    checkpoints.SLOW_SHARE = float("inf")
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 2))
     model.constant = torch.ones(8, device=job.device)
@@ -47,26 +45,22 @@ def main(job: resilient.Job) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), fused=True, capturable=True)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
     scaler, stats = torch.GradScaler(), resilient.State(total=torch.zeros((), device=job.device))
-    loader = job.loader(torch.randn(1000, 8), batch_size=4, shuffle=True)
+    data, has_loader = torch.randn(1000, 8), "job.commit" not in KIND
+    loader = job.loader(data, batch_size=4, shuffle=True) if has_loader else None
     others = {"scheduler": scheduler, "scaler": scaler, "stats": stats, "loader": loader}
     job.mark_handled("found", "row", "before")
     job.protect(model=model, optimizer=optimizer, **others)
     clock, found, row, before = gpu_emulator.Clock(), defaultdict(list), "start", Counter()
     clock.start(60)
-    for _ in job.epochs(1):
-        for batch in loader:
+    for _ in job.epochs(1) if has_loader else range(1):
+        for batch in loader or data.split(4)[job.step :]:
             found[row].append(counts_of(clock) - before)
             if job.step == len(ROWS) * STEPS_PER_ROW:
                 Path(OUT, f"counts-{job.rank}.json").write_text(json.dumps(found))
                 return
-            if job.step == COPY_EVERY + 1:
-                for thread in threading.enumerate():
-                    if thread.name == "resilient-memory-checkpoint":
-                        thread.join()
-                dist.barrier()  # one rank copies for its replicas
             row, before = ROWS[job.step // STEPS_PER_ROW], counts_of(clock)
             optimizer.param_groups[0].update(fused=row != "foreach", foreach=row == "foreach")
-            assert job.step <= COPY_EVERY or not job.stop_requested()
+            assert job.step < 28 or not job.stop_requested()
             loss = model(batch.pin_memory().to(job.device, non_blocking=True)).square().mean()
             stats.total += loss.detach()
             if row in ("start", "scaler"):
@@ -78,6 +72,8 @@ def main(job: resilient.Job) -> None:
                 optimizer.step()
             scheduler.step()
             optimizer.zero_grad(set_to_none=row != "zeroed")
+            if not has_loader:
+                job.commit()
 
 
 main()

@@ -1,4 +1,4 @@
-"""Rank 0 starts a collective alone in a gated step, and a wait of torch aborts it.
+"""Rank 0 starts a collective alone in a step without a checkpoint, and a wait of torch aborts it.
 
 * "caught": the wait has a timeout, and the script handles its error before the optimizer.
 * "failed": the watchdog has given up, and the wait comes while the vote is queued.
@@ -56,10 +56,10 @@ def main(job: resilient.Job) -> None:
     dist.all_reduce(ones.clone(), group=group)  # all ranks must connect the group
     job.mark_handled("wait_after_failure", "tests.support.clock")
     job.protect(model=model, optimizer=optimizer)
-    live, struck = job._call.context.protected.live, args.out / "struck"
+    struck = args.out / "struck"
     while job.generation == 0:
         model(ones).sum().backward()
-        is_struck = job.rank == 0 and job.step % 8 == 5 and live.may_gate and not struck.exists()
+        is_struck = job.rank == 0 and job.step == 5
         if is_struck:
             struck.write_text(str(job.step))
             if args.wait == "failed":

@@ -20,9 +20,8 @@ from torch.utils.data import DataLoader
 
 import resilient
 from bench.workloads.transformer_model import Transformer
+from resilient.core.loop.checkpoints import Checkpoints
 from resilient.core.loop.votes import Votes
-from resilient.core.state.committed_step.live import FIRST_STEPS, LiveState
-from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.fingerprint import checksum
 from resilient.core.torch_private.process_groups import backend_of
 
@@ -108,10 +107,9 @@ def run_plain() -> None:
 
 count_calls("num_votes", Votes, "_next_word")
 count_calls("num_gpu_waits", torch.accelerator, "synchronize")
-count_calls("num_checkpoints", MemoryCheckpoints, "begin")
+count_calls("num_checkpoints", Checkpoints, "take")
 if ARGS.without_votes:
     Votes._has_voters = lambda _: False
-if ARGS.without_checkpoints:  # with --memory-checkpoint-every=0, FSDP2 would still copy its shards
-    MemoryCheckpoints.is_due = lambda *_: False
-    LiveState.may_gate = property(lambda live: live.num_commits >= FIRST_STEPS)  # as with them
+if ARGS.without_checkpoints:  # no option turns off all of them
+    Checkpoints.is_due = Checkpoints.is_wanted = lambda _, step: step <= 2
 (run_plain if ARGS.plain else resilient.train(run_managed))()

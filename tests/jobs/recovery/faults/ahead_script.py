@@ -1,4 +1,4 @@
-"""Trains with a fused optimizer on a slow GPU, so that the commits are provisional."""
+"""Trains with a fused optimizer on a slow GPU, so that the host is ahead of it."""
 
 import argparse
 import ctypes
@@ -34,9 +34,9 @@ def main(job):
     streams, usual = [torch.cuda.Stream() for _ in range(4)], torch.cuda.current_stream()
     is_faulty = args.with_faults and job.rank == 1
     for step in range(job.step, 30):
-        if job._call.context.protected.live.is_provisional:
-            print(f"provisional at step {step}\n", end="")
-        with torch.cuda.stream(streams[0]):  # these writes could overtake the last commit
+        if (verdict := job._call.steps.votes.verdict) and verdict.poll() is None:
+            print(f"ahead at step {step}\n", end="")
+        with torch.cuda.stream(streams[0]):  # these writes could overtake the last checkpoint
             counts.of_streams[0].add_(1)
         with streams[1]:
             counts.of_streams[1].add_(1)
@@ -57,7 +57,7 @@ def main(job):
         net.small += 1
         net.large += 1
         streams[3].wait_stream(usual)
-        with streams[3]:  # the commit could overtake this one
+        with streams[3]:  # a checkpoint could overtake this one
             late = ctypes.c_void_p(streams[3].cuda_stream)
             libc.cudaLaunchHostFunc(late, libc.usleep, ctypes.c_void_p(20_000 * args.with_faults))
             counts.of_streams[3].add_(1)

@@ -1,8 +1,8 @@
 """A script in which each value of an aborted collective shows at once.
 
 Each right step lowers the weight by exactly 12, and each collective of the script itself adds
-exactly 1 to a protected sum. Every rank checks both whenever the state counts as committed, and
-describes a wrong one in the file `wrong`. The control thread of rank 0 hears late of each abort.
+exactly 1 to a protected sum. Every rank checks both after each restore and each checkpoint, and
+describes a wrong state in the file `wrong`. The control thread of rank 0 hears late of each abort.
 """
 
 import argparse
@@ -32,14 +32,13 @@ parser.add_argument("--late-after-garbage", action="store_true", help="it first 
 parser.add_argument("--collectives", nargs="*", choices=PLACES, default=[], help="in each step")
 parser.add_argument("--strike", help="rank 1 dies once, instead of joining this collective")
 parser.add_argument("--odd-section", choices=("alone", "fails"), help="what rank 1 does in it")
-parser.add_argument("--fused", action="store_true", help="the verdict gates the optimizer")
 ARGS = parser.parse_args()
 
 
 def on_abort_late(client: AgentClient, generation: int, on_abort=AgentClient.abort) -> None:
     if os.environ.get("RANK") == "0":
         if ARGS.late_after_garbage:
-            wait_at_gate((ARGS.out / ("gated-0" if ARGS.fused else "garbage-0")).exists)
+            wait_at_gate((ARGS.out / "garbage-0").exists)
         time.sleep(ARGS.late_s)
     on_abort(client, generation)
 
@@ -76,9 +75,7 @@ def main(job: resilient.Job) -> None:
     net = torch.nn.Linear(8, 1, bias=False, device=job.device)
     torch.nn.init.zeros_(net.weight)
     model, total = DDP(net), Sum()
-    optimizer = torch.optim.SGD(net.parameters(), lr=1.0, fused=ARGS.fused)
-    late = torch.nn.ParameterList([torch.zeros(1, device=job.device)])
-    optimizer.add_param_group({"params": [*late], "momentum": 0.5, "dampening": 0.5})
+    optimizer = torch.optim.SGD(net.parameters(), lr=1.0)
     inputs = torch.full((1, 8), GRADIENT, device=job.device)
     first_three = dist.new_group([0, 1, 2]) if "subgroup" in ARGS.collectives else None
 
@@ -89,7 +86,7 @@ def main(job: resilient.Job) -> None:
         """Let rank 1 die when the next rank of the ring waits for it on its device."""
         if is_struck(place) and job.rank == 1:
             wait_at_gate((ARGS.out / "launched-2").exists)
-            if job.device.type == "cuda":  # or the others may be stuck in the vote of the commit
+            if job.device.type == "cuda":  # or the others may be stuck in the vote of the step
                 torch.cuda.synchronize()
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -119,10 +116,7 @@ def main(job: resilient.Job) -> None:
         total.add(read(place, one, size) / size)
 
     def check() -> None:
-        job._call.steps.settle()  # a step whose verdict is bad does not count
         weights = net.weight.flatten().tolist()
-        if ARGS.fused and late[0].item() != min(0, STRUCK_STEP - job.step):
-            note("wrong", f"rank {job.rank}, step {job.step}: {late[0]}")
         if set(weights) != {-GRADIENT * job.step} or total.value != total.num_terms:
             note("wrong", f"rank {job.rank}, step {job.step}: {weights}, {total.state_dict()}")
 
@@ -131,36 +125,31 @@ def main(job: resilient.Job) -> None:
         job.every(2, lambda: add_one("task"), name="task")
     job.mark_handled("optimizer.<hooks>")  # it only writes to the protected values
     job.mark_handled("total.value", "total.num_terms")  # a fault may undo their first change
-    job.protect(model=model, optimizer=optimizer, total=total, late=late)
+    job.protect(model=model, optimizer=optimizer, total=total)
     while job.step < (ARGS.steps or ENDLESS):
         step = job.step
-        if is_struck("slow-commit") and (job.rank, step) == (1, STRUCK_STEP + 1):
-            wait_at_gate(lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
-            os.kill(os.getpid(), signal.SIGKILL)
-        check()
+        if job._call.steps.checkpoints.step == step:
+            check()
         if not ARGS.steps and is_last_step(ARGS.out, step):
             break
         if ARGS.strike == "in-place" and step == STRUCK_STEP:  # as local SGD does it
             before("in-place")
             dist.all_reduce(net.weight.data, dist.ReduceOp.AVG)
             read("in-place", net.weight, -GRADIENT * step)
-        if ARGS.fused and is_struck("gradients"):  # the first checkpoint may be late
-            wait_at_gate(lambda: job._call.context.protected.live.may_gate)
         before("gradients")
         model(inputs).sum().backward()
         if is_struck("gradients"):
             read("gradients", net.weight.grad, GRADIENT)
         if is_struck("order") and job.rank != 1:  # this meets the word of rank 1
             dist.all_reduce(torch.ones((), dtype=torch.int64, device=job.device))
-        if ARGS.fused and step >= STRUCK_STEP:  # its momentum begins in the step of the fault
-            late[0].grad = torch.ones_like(late[0])
         optimizer.step()
         optimizer.zero_grad()
-        if is_struck("gradients"):
-            note(f"gated-{job.rank}", "")
-        if is_struck("slow-commit") and job.rank != 1:
-            note(f"stepped-{job.rank}", "")
-            wait_at_gate(lambda: job._call.context.client._num_rounds > 20)  # of the abort
+        if ARGS.strike == "update" and step == STRUCK_STEP:  # as a sharded optimizer does it
+            before("update")
+            dist.all_reduce(count := torch.ones(1, device=job.device))
+            net.weight.detach().div_(read("update", count, job.world_size) == job.world_size)
+            with job.section("save"):
+                check()
         if ARGS.odd_section == "fails" or (
             ARGS.odd_section and (job.rank, step) == (1, STRUCK_STEP)
         ):
@@ -174,7 +163,8 @@ def main(job: resilient.Job) -> None:
             with job.section("evaluation"):
                 add_one("section")
         job.commit()
-    check()
+    with job.section("result"):
+        check()
     if ARGS.strike == "end":  # the last checkpoint has such changes
         factor = torch.ones(1, device=job.device)
         before("end")
