@@ -124,7 +124,6 @@ def main() -> None:
         options = [
             f"--node-mttf={args.mttf_s}s",
             "--node-losses=0%",
-            "--setbacks=0%",  # the other rank is a replica
             "--copy=0s",  # the overhead includes the copies
             f"--step={step_s:.4f}s",
             f"--restart={statistics.mean(theirs.stalls_s) - step_s:.3f}s",

@@ -448,17 +448,16 @@ TABLE = {
            "continues it without going back again.", default=0, minimum=0,
            needs_checkpoint_dir=True),
     Option("--memory-checkpoint-every STEPS", JOB, "The number of steps between copies of the "
-           "state in host memory, to which the job returns if no rank has the latest step. 0 "
-           "disables them. By default the interval follows from their cost and from "
+           "state in host memory, to which the job returns after a fault. With 0, it returns to a "
+           "checkpoint on disk. By default the interval follows from their cost and from "
            "--time-between-faults.", minimum=0),
     Option("--commits {auto,all,sparse}", JOB, "Which steps the job can continue from. With all, "
-           "a fault usually repeats no step. With sparse, the steps between two memory "
-           "checkpoints cost almost nothing, and a fault repeats them. With auto, the job "
-           "commits all steps if this costs less than 1 % or less than sparse commits.",
-           default="auto"),
-    Option("--time-between-faults TIME", JOB, "The expected time between faults, from which "
-           "--commits and the intervals of the checkpoints follow. By default it starts from a "
-           "published failure rate, and adapts to the job's own faults.", read=positive_time_s),
+           "each step has a memory checkpoint, unless --memory-checkpoint-every is 0. With auto, "
+           "they come as often as about 0.5 % of the time allows, or more often if faults would "
+           "cost more. sparse is the same as auto.", default="auto"),
+    Option("--time-between-faults TIME", JOB, "The expected time between faults, from which the "
+           "intervals of the checkpoints follow. By default it starts from a published failure "
+           "rate, and adapts to the job's own faults.", read=positive_time_s),
   ),
   "Timeouts": (
     Option("--hang-timeout TIME", JOB, "How long a rank may make no progress before it is "

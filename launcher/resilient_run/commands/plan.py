@@ -66,9 +66,8 @@ _INPUTS = {
     "interval": (_PERIOD, "", "the time between two checkpoints of torchrun, if not the best one"),
     "standby": (_NUMBER, "", "the number of standby nodes, if not the best one"),
     "recovery": (_TIME, "", "the time from a failure until resilient trains again"),
-    "overhead": (_SHARE, "", "the share of a step that the vote and the checksums take"),
+    "overhead": (_SHARE, "", "the share of a step that the vote takes"),
     "copy": (_TIME, "", "the time by which a memory checkpoint delays the training"),
-    "setbacks": (_SHARE, "", "the share of the failures that return to a memory checkpoint"),
     "total_loss_every": (_PERIOD, "30d", "the mean time between losses of all copies in memory"),
     "price": (_PRICE, "2", "the price of one GPU for one hour"),
 }
@@ -217,9 +216,6 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
     }
     if summary.state_bytes:
         values["state"] = _Value(summary.state_bytes, "journal")
-    if chosen := summary.sparse_commits:  # a journal has these costs only as reasons for this mode
-        values["overhead"] = _Value(chosen.commit_s / (chosen.step_s + chosen.commit_s), "journal")
-        values["copy"] = _Value(max(0.0, chosen.copy_s - chosen.commit_s), "journal")
     # A recovery ends with its first step, which is not lost.
     totals_s = (recovery.total_s for recovery in summary.recoveries)
     lost_s = [total_s - step_s for total_s in totals_s if total_s is not None]
@@ -240,8 +236,6 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
     num_lost = summary.num_excluded + sum(cause.kind is FaultKind.NODE_LOST for cause in causes)
     values["node_mttf"] = _Value(node_time_s / len(causes), f"journal: {seen}")
     values["node_losses"] = _Value(min(1.0, num_lost / len(causes)), "journal")
-    num_setbacks = sum(recovery.num_redone > 1 for recovery in summary.recoveries)
-    values["setbacks"] = _Value(num_setbacks / len(causes), "journal")
     return values
 
 
@@ -271,7 +265,6 @@ _LABELS = (
     "checkpoint interval",
     "checkpoint interval in steps",
     "steps between copies in memory",
-    "commits",
     "standby nodes",
     "time lost without a failure",
     "time lost in all",
@@ -289,7 +282,6 @@ def _column(launcher: str, result: Forecast) -> tuple[str, ...]:
         short_time(result.interval_s),
         f"{result.interval_steps:,}",
         f"{result.copy_steps:,}" if result.copy_steps else "-",
-        ("sparse" if result.is_sparse else "all") if result.copy_steps else "-",
         f"{result.standby_nodes:,}",
         f"{result.healthy_cost:.2%}",
         f"{1 - result.goodput:.2%}",

@@ -193,8 +193,6 @@ def _print(
         return
     if found.copies:  # the agent knows newer copies than the journal
         summary = replace(summary, durable_step=None, bucket_step=None)
-    if found.commits:
-        summary = replace(summary, sparse_commits=None)
     print(printable("\n".join([summary_text(summary), *lines])))
     if (newest := os.path.normpath(summary.journal.path)) != os.path.normpath(logdir or "."):
         more = f" and {counted(len(history.paths) - 1, 'earlier one')}" * (len(history.paths) > 1)
@@ -207,7 +205,7 @@ def _copies_lines(found: JobCopies) -> list[str]:
         return [f"the copies are not known: no answer from node {found.silent[0]}{more}"]
     steps = ", ".join(f"{place} {step}" for place, step in found.copies.items())
     lines = [f"  if {fault}: {text}" for fault, text in found.setbacks.items()]
-    lines += filter(None, (found.disk_interval, found.interval, found.commits, found.shortage))
+    lines += filter(None, (found.disk_interval, found.interval, found.shortage))
     return [f"latest step in each copy: {steps or 'none'}", *lines] if steps or lines else []
 
 

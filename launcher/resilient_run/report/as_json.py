@@ -58,7 +58,6 @@ def summary_to_json(summary: Summary, max_rows: int | None = None) -> dict[str, 
         "copies": {"disk": summary.durable_step, "bucket": summary.bucket_step},
         "services": {name: use._asdict() for name, use in summary.services.items()},
         "health": list(summary.health[newest]),
-        "sparse_commits": summary.sparse_commits and summary.sparse_commits._asdict(),
         "warnings": [{"kind": kind, "text": its} for kind, its in summary.warnings.items()],
         "skips": [
             {"steps": [*map(list, skip.steps)], "reason": skip.reason} for skip in summary.skips

@@ -13,7 +13,7 @@ from msgspec import Struct
 from resilient.core.protocol.model import Plan, SourceName, StateCopy
 from resilient.core.protocol.setbacks import CopyInterval
 from resilient_run.report import features
-from resilient_run.report.text.words import commits_text, counted, short_time
+from resilient_run.report.text.words import counted, short_time
 
 
 class NodeCopies(Struct, frozen=True):
@@ -56,7 +56,6 @@ class JobCopies(Struct, frozen=True):
         interval: a text with the interval that the ranks have chosen, and its reasons; or "".
         shortage: the line of the first node that lacks memory, with the number of others, or "".
         disk_interval: a text that says when the job writes checkpoints to disk, or "".
-        commits: a text that says which steps the ranks commit, or "".
     """
 
     copies: dict[str, int] = {}
@@ -65,17 +64,15 @@ class JobCopies(Struct, frozen=True):
     interval: str = ""
     shortage: str = ""
     disk_interval: str = ""
-    commits: str = ""
 
 
 class _Held(NamedTuple):
-    number: int
     node: str
     label: StateCopy
 
 
 _Victim = Callable[[_Held], Hashable]
-"""Returns the rank, node or rack with which a copy is lost. None: the copy survives the fault."""
+"""Returns the node or the rack with which a copy is lost. None: the copy survives the fault."""
 
 
 def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopies:
@@ -99,13 +96,10 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     if len(live) < plan.world_size or _step_left(live) < 0:  # the job starts, or recovers
         return JobCopies(copies)
     first = known[plan.runs[0].node]
-    interval = first.interval
-    is_sparse = interval is not None and interval.is_sparse
     return JobCopies(
         copies,
-        _setbacks(plan, live, memory, stored, is_sparse=is_sparse),
-        interval=_interval_text(plan, interval),
-        commits=commits_text(interval) if interval and interval.commit_s else "",
+        _setbacks(plan, max(held_copy.label.step for held_copy in live), memory, stored),
+        interval=_interval_text(plan, first.interval),
         shortage=_shortage_text(known),
         disk_interval=_disk_text(plan, first),
     )
@@ -122,14 +116,13 @@ def _shortage_text(nodes: Mapping[str, NodeCopies]) -> str:
 def _interval_text(plan: Plan, interval: CopyInterval | None) -> str:
     if interval is None or not interval.between_s:
         return ""
-    point = plan.resume_point
-    setbacks = point.faults if interval.is_sparse else point.setbacks
-    origin = f"from a published rate and {counted(len(setbacks.steps), 'recent case')}"
+    faults = plan.resume_point.faults
+    origin = f"from a published rate and {counted(len(faults.steps), 'recent case')}"
     copy, step, between = map(short_time, (interval.copy_s, interval.step_s, interval.between_s))
+    every = f"every {interval.num_steps} steps" if interval.num_steps > 1 else "in each step"
     return (
-        f"a memory checkpoint every {interval.num_steps} steps: it costs {copy}, a step takes "
-        f"{step}, and a fault is expected to need it every {between} "
-        f"({'--time-between-faults' if setbacks.given_s else origin})"
+        f"a memory checkpoint {every}: it costs {copy}, a step takes {step}, and a fault is "
+        f"expected every {between} ({'--time-between-faults' if faults.given_s else origin})"
     )
 
 
@@ -153,25 +146,15 @@ def _disk_text(plan: Plan, node: NodeCopies) -> str:
 
 def _in(nodes: Mapping[str, NodeCopies], source: SourceName) -> list[_Held]:
     """Return the copies that the nodes have in one place."""
-    pairs = enumerate((node, label) for node, answer in nodes.items() for label in answer.labels)
-    return [_Held(number, node, label) for number, (node, label) in pairs if label.source == source]
+    pairs = ((node, label) for node, answer in nodes.items() for label in answer.labels)
+    return [_Held(node, label) for node, label in pairs if label.source == source]
 
 
-def _setbacks(
-    plan: Plan,
-    live: list[_Held],
-    memory: list[_Held],
-    stored: dict[str, int],
-    *,
-    is_sparse: bool,
-) -> dict[str, str]:
-    step, setbacks = max(held_copy.label.step for held_copy in live), {}
-    for fault, place, victim in _faults(plan):
-        newest = _step_left(live, victim)
-        if newest >= 0 and not is_sparse:
-            setbacks[fault] = "no step is lost, except from optimizer.step() to the end of a step"
-        else:
-            setbacks[fault] = _setback(step, {place: _step_left(memory, victim), **stored})
+def _setbacks(plan: Plan, step: int, memory: list[_Held], stored: dict[str, int]) -> dict[str, str]:
+    setbacks = {
+        fault: _setback(step, {place: _step_left(memory, victim), **stored})
+        for fault, place, victim in _faults(plan)
+    }
     setbacks["all nodes are lost"] = _setback(step, stored)
     if max(stored.values()) >= 0:
         setbacks["the disk is lost, too"] = _setback(step, {"bucket": stored["bucket"]})
@@ -181,12 +164,8 @@ def _setbacks(
 def _faults(plan: Plan) -> Iterator[tuple[str, str, _Victim]]:
     """Yield the faults that leave some memory, each with the name of the checkpoints there."""
     if plan.world_size > 1:
-        yield (
-            "a rank dies",
-            "memory",
-            lambda held_copy: held_copy.number if held_copy.label.is_live else None,
-        )
-    yield "all ranks die", "memory", lambda held_copy: "all" if held_copy.label.is_live else None
+        yield "a rank dies", "memory", lambda held_copy: None
+    yield "all ranks die", "memory", lambda held_copy: None
     if plan.num_nodes > 1:
         yield "a node is lost", "peer", lambda held_copy: held_copy.node
     if plan.racks:

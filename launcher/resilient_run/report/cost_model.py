@@ -12,8 +12,8 @@ The model has three parts, and needs no simulation:
 
 torchrun returns to the disk after each failure, and waits while a node is missing. `resilient`
 returns to the disk only if all copies in memory are lost, and continues on fewer replicas. But it
-pays for its commits and for its memory checkpoints. It chooses their mode and their interval as a
-real job does (protocol/setbacks.py).
+pays for its votes and for its memory checkpoints, and repeats the steps since the newest one. It
+chooses their interval as a real job does (protocol/setbacks.py).
 
 **None of the constants was measured on real GPUs.** They are estimates for Llama-8B on H100.
 """
@@ -23,23 +23,15 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from resilient.core.protocol.model import Config
-from resilient.core.protocol.setbacks import (
-    MAX_SPARSE_STEP_SHARE,
-    SPARSE_SHARE,
-    CopyInterval,
-    best_interval,
-    expected_between_s,
-    sparse_commits_pay,
-    steps_between_copies,
-)
+from resilient.core.protocol.setbacks import best_interval, steps_between_copies
 
 MONTH_S = 30 * 86400
 
 VOTE_S = 0.0002
 """The time that the vote adds to a step."""
-NUM_CHECKSUM_PASSES, DEVICE_BYTES_PER_S = 1, 3e12
-"""How often a GPU reads its state in each step, and how fast. An H100 has a peak of 3.35 TB/s."""
+NUM_PASSES, DEVICE_BYTES_PER_S = 2, 3e12
+"""A GPU reads its state for the checksums and for the scan for NaN before a memory checkpoint. An
+H100 has a peak of 3.35 TB/s."""
 COPY_IDLE_S = 0.05
 """The time for which a GPU is idle while the host begins a memory checkpoint."""
 TO_HOST_BYTES_PER_S = 25e9
@@ -57,7 +49,7 @@ class Inputs:
     Attributes:
         interval: the time between two checkpoints under torchrun. 0: the best one.
         standby: the number of standby nodes. None: the best one.
-        restart, recovery, overhead, copy, setbacks: NaN: the result of `estimates`.
+        restart, recovery, overhead, copy: NaN: the result of `estimates`.
     """
 
     nodes: int
@@ -75,7 +67,6 @@ class Inputs:
     recovery: float = math.nan
     overhead: float = math.nan
     copy: float = math.nan
-    setbacks: float = math.nan
     interval: float = 0.0
     standby: int | None = None
 
@@ -93,7 +84,6 @@ class Forecast:
         failures, lost_gpu_hours, lost_money: in 30 days on the wall clock.
         min_nodes: the job has at least this number of nodes for 99.9 % of the time, or it waits.
         copy_steps: the interval of the memory checkpoints, or 0.
-        is_sparse: the job commits only the steps that it copies.
         healthy_cost: the share of the time that is lost even without a failure.
         goodput: the progress of the job, as a share of that without failures and checkpoints.
         useful_share: the same as a share of the paid time. Standby nodes and nodes in repair are
@@ -104,7 +94,6 @@ class Forecast:
     interval_s: float
     interval_steps: int
     copy_steps: int
-    is_sparse: bool
     healthy_cost: float
     standby_nodes: int
     min_nodes: int
@@ -121,15 +110,12 @@ def estimates(job: Inputs) -> dict[str, float]:
         (few, few_s), (many, many_s) = times_s.items()
         return few_s + (many_s - few_s) * (job.nodes * job.gpus_per_node - few) / (many - few)
 
-    pass_s = job.state / DEVICE_BYTES_PER_S
-    added_s = VOTE_S + NUM_CHECKSUM_PASSES * pass_s
+    reading_s = NUM_PASSES * job.state / DEVICE_BYTES_PER_S
     found = {
         "restart": by_size(RESTART_S),
         "recovery": by_size(RECOVERY_S),
-        "overhead": added_s / (job.step + added_s),
-        # The scan for NaN is a further pass.
-        "copy": COPY_IDLE_S + pass_s + max(job.state / TO_HOST_BYTES_PER_S - job.step, 0),
-        "setbacks": 1 / expected_between_s(1, has_replicas=job.replica_nodes < job.nodes),
+        "overhead": VOTE_S / (job.step + VOTE_S),
+        "copy": COPY_IDLE_S + reading_s + max(job.state / TO_HOST_BYTES_PER_S - job.step, 0),
     }
     return {name: value for name, value in found.items() if math.isnan(getattr(job, name))}
 
@@ -179,21 +165,6 @@ def forecast(job: Inputs, *, is_resilient: bool) -> Forecast:
     return max(forecasts, key=lambda one: one.useful_share)
 
 
-def _copy_interval(job: Inputs) -> CopyInterval:
-    """Return the mode of the commits, and the interval of the memory checkpoints."""
-    shortest = math.ceil(job.state / ARRIVAL_BYTES_PER_S / job.step)
-    commit_s = job.step * job.overhead / max(1 - job.overhead, 1e-9)
-    copy_s = job.copy + commit_s
-    num_steps = max(steps_between_copies(copy_s, job.step, job.mttf_s, SPARSE_SHARE), shortest)
-    sparse = CopyInterval(num_steps, copy_s, job.step, job.mttf_s, commit_s, is_sparse=True)
-    is_quick = job.step <= MAX_SPARSE_STEP_SHARE * Config().grace_s
-    if is_quick and sparse_commits_pay(sparse, job.mttf_s):
-        return sparse
-    between_s = job.mttf_s / max(job.setbacks, 1e-9)
-    num_steps = max(steps_between_copies(job.copy, job.step, between_s), shortest)
-    return CopyInterval(num_steps, job.copy, job.step, between_s, commit_s)
-
-
 def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
     unit = job.replica_nodes if is_resilient else job.nodes  # the job trains on whole units
 
@@ -218,15 +189,16 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
 
         num_steps = max(1, min(num_steps, int(MAX_DISK_INTERVAL_S / job.step)))
     ratio = speed * goodput(disk_mttf_s, job.restart, num_steps * job.step, job.save)
-    copy_steps, is_sparse, healthy = 0, False, 1 / (1 + job.save / (num_steps * job.step))
+    copy_steps, healthy = 0, 1 / (1 + job.save / (num_steps * job.step))
     if is_resilient:
-        copy_steps, copy_s, _, between_s, _, is_sparse = _copy_interval(job)
-        arrival_s, overhead = job.state / ARRIVAL_BYTES_PER_S, 0.0 if is_sparse else job.overhead
-        healthy *= (1 - overhead) / (1 + copy_s / (copy_steps * job.step))
-        # Each committed step is as good as a checkpoint that costs nothing.
-        ratio *= goodput(job.mttf_s, stop_s, job.step, 0) * (1 - overhead)
-        # A setback also repeats the steps in which the newest copy was on its way.
-        ratio *= goodput(between_s, arrival_s, copy_steps * job.step, copy_s)
+        # This is the case of a lost node, after which only a copy counts that has arrived.
+        arrival_s = job.state / ARRIVAL_BYTES_PER_S
+        best = steps_between_copies(job.copy, job.step, job.mttf_s)
+        copy_steps = max(best, math.ceil(arrival_s / job.step))
+        healthy *= (1 - job.overhead) / (1 + job.copy / (copy_steps * job.step))
+        # A failure also repeats the steps in which the newest copy was on its way.
+        ratio *= goodput(job.mttf_s, stop_s + arrival_s, copy_steps * job.step, job.copy)
+        ratio *= 1 - job.overhead
     useful_share = ratio * job.nodes / (job.nodes + standby)
     lost_gpu_hours = (1 - useful_share) * (job.nodes + standby) * job.gpus_per_node * MONTH_S / 3600
     return Forecast(
@@ -234,7 +206,6 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
         interval_s=num_steps * job.step,
         interval_steps=num_steps,
         copy_steps=copy_steps,
-        is_sparse=is_sparse,
         healthy_cost=1 - healthy,
         standby_nodes=standby,
         min_nodes=max(unit, num_training(quantile(shares, 0.999))),

@@ -20,7 +20,6 @@ from resilient.core.protocol.model import (
     Worker,
     stop_reason,
 )
-from resilient.core.protocol.setbacks import CopyInterval
 from resilient.core.protocol.steps import StepSpans, describe_steps, has_steps, joined_steps
 from resilient_run.core.decisions.members.placement import is_chosen, show
 from resilient_run.core.journal.lines import GaveUp, Record, StepSeen, TookOver
@@ -90,7 +89,6 @@ class Summarizer:
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
         self.warnings: dict[str, str] = {}  # by kind
-        self.sparse_commits: CopyInterval | None = None
         self.state_bytes = 0
         self.services: dict[str, dict[str, features.services.ServiceUse]] = {}  # by name and source
         self.skips: list[features.nan.SkipSteps] = []
@@ -170,8 +168,6 @@ class Summarizer:
         """Take in an event that is only written to the journal."""
         if isinstance(event, ev.Warned):
             self.warnings.setdefault(event.kind, event.text)
-        elif isinstance(event, ev.CommitsChosen) and event.is_sparse:
-            self.sparse_commits = CopyInterval(*(getattr(event, f) for f in CopyInterval._fields))
 
     def read(self, record: Record) -> None:
         """Take in the next record."""
@@ -796,7 +792,6 @@ class Summarizer:
             bucket_step=reader.bucket_step,
             health=tuple(reader.health),
             warnings=dict(reader.warnings),
-            sparse_commits=reader.sparse_commits,
             state_bytes=reader.state_bytes,
             services={
                 name: features.services.ServiceUse.of_all(uses.values())

@@ -44,7 +44,6 @@ from resilient.core.protocol.model import (
     Fault,
     Outcome,
 )
-from resilient.core.protocol.setbacks import CopyInterval
 from resilient_run.report import features
 from resilient_run.report.journal import Journal
 from resilient_run.report.pace import PaceCurve
@@ -224,7 +223,6 @@ class Summary:
         meshes: of the generations that have a mesh, in their order.
         health: the findings of the health checks and the excluded nodes, without repetitions.
         warnings: the text of each kind of warning that a process has given, in their order.
-        sparse_commits: the reasons for the newest choice of sparse commits, if there was one.
         state_bytes: the size of the state of a rank, or 0 if no rank has reported it.
         services: the calls of `job.wait` on all ranks, by name.
         skips: the steps whose batches this start of the job leaves out, with the reasons.
@@ -266,7 +264,6 @@ class Summary:
     bucket_step: int | None = None
     health: tuple[str, ...] = ()
     warnings: dict[str, str] = field(default_factory=dict)
-    sparse_commits: CopyInterval | None = None
     state_bytes: int = 0
     services: dict[str, features.services.ServiceUse] = field(default_factory=dict)
     skips: tuple[features.nan.SkipSteps, ...] = ()

@@ -1,11 +1,8 @@
-"""Says how often a job will return to a memory checkpoint, and how often a copy is worth its cost.
+"""Says how often a job will have a fault, and how often a checkpoint is worth its cost.
 
-A *setback* is a fault after which the job repeats steps from a memory checkpoint. A fault that a
-replica covers is none. The leader counts the setbacks in each plan, so a new leader
-knows them. The ranks choose their interval from them, and `resilient plan` uses the same functions.
-
-A job with *sparse commits* commits only the steps that something needs, such as a copy. Then each
-fault is a setback, so the copies come more often. `sparse_commits_pay` chooses between the modes.
+Each fault sets the job back to a memory checkpoint. The leader counts the faults in each plan, so a
+new leader knows them. The ranks choose their interval from them, and `resilient plan` uses the same
+functions.
 """
 
 import math
@@ -18,26 +15,8 @@ GPU_MTTF_S = 1024 * 7.9 * 3600
 """The mean time between two faults, for one GPU. Kokolis et al. have measured 7.9 hours for jobs of
 1,024 GPUs (arXiv 2410.21680). An interval depends only on the square root of this time."""
 
-SHARE_WITH_REPLICAS = 0.1
-"""The share of the faults that are setbacks although each shard has a replica, such as a NaN or a
-fault in an evaluation. This is an assumption."""
-
-FREE_SHARE = 0.001
-"""The share of the time that the copies may always take."""
-
-SPARSE_SHARE = 0.005
-"""The same for a job with sparse commits."""
-
-FREE_COMMIT_SHARE = 0.01
-"""A job commits each step if this takes less than this share of the time."""
-
-MAX_SPARSE_STEP_SHARE = 1 / 15
-"""A job also commits each step if it takes more than this share of the time for a stop. With sparse
-commits, a pause takes up to three steps, and must end within a third of this time."""
-
-MIN_INTERVAL = 4
-"""A copy disturbs three steps, and its cost shows only in a comparison with a fourth one."""
-
+COPY_SHARE = 0.005
+"""The share of the time that the memory checkpoints may always take."""
 
 MAX_REMEMBERED = 8
 """Older setbacks are forgotten, so that a long calm time does not hide a new cause of faults."""
@@ -81,21 +60,12 @@ class CopyInterval(NamedTuple):
 
     Attributes:
         between_s: 0 if the user has chosen the interval.
-        commit_s: the time that a commit adds to a step, or 0 if it is not known.
-        is_sparse: the job has sparse commits.
     """
 
     num_steps: int
     copy_s: float
     step_s: float
     between_s: float
-    commit_s: float = 0.0
-    is_sparse: bool = False
-
-
-def expected_between_s(mttf_s: float, *, has_replicas: bool) -> float:
-    """Return the mean time between two setbacks of a job with this time between two faults."""
-    return mttf_s / SHARE_WITH_REPLICAS if has_replicas else mttf_s
 
 
 def best_interval(mttf_s: float, save_s: float) -> float:
@@ -110,27 +80,17 @@ def best_interval(mttf_s: float, save_s: float) -> float:
     return math.sqrt(2 * save_s * mttf_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - save_s
 
 
-def steps_between_copies(
-    copy_s: float, step_s: float, between_s: float, share: float = SPARSE_SHARE
-) -> int:
-    """Return the best interval in steps, or a shorter one if that costs only this share.
+def steps_between_copies(copy_s: float, step_s: float, between_s: float) -> int:
+    """Return the best interval in steps, or a shorter one if that costs only COPY_SHARE.
 
     Args:
         copy_s: the time that one memory checkpoint adds to the steps.
         step_s: the time of a step.
         between_s: the mean time between two faults.
     """
-    return max(math.ceil(worthwhile_s(copy_s, between_s, share) / step_s), 1)
+    return max(math.ceil(worthwhile_s(copy_s, between_s, COPY_SHARE) / step_s), 1)
 
 
-def worthwhile_s(cost_s: float, between_s: float, share: float = FREE_SHARE) -> float:
-    """Return the best time between two copies, or a shorter one if that costs only this share."""
+def worthwhile_s(cost_s: float, between_s: float, share: float) -> float:
+    """Return the best time between two saves, or a shorter one if that costs only this share."""
     return min(cost_s / share, best_interval(between_s, cost_s))
-
-
-def sparse_commits_pay(interval: CopyInterval, between_faults_s: float) -> bool:
-    """Return whether a commit in each step would cost more than FREE_COMMIT_SHARE, and also more
-    than the copies at this interval together with the steps that the faults then repeat."""
-    interval_s = interval.num_steps * interval.step_s
-    share = interval.copy_s / interval_s + interval_s / 2 / between_faults_s
-    return interval.commit_s / interval.step_s > max(share, FREE_COMMIT_SHARE)

@@ -8,6 +8,9 @@ from resilient.core.protocol.setbacks import GPU_MTTF_S, CopyInterval, Setbacks,
 MIN_DISK_INTERVAL_S, MAX_DISK_INTERVAL_S = 300.0, 1800.0
 """The bounds of the time between two checkpoints on disk. A short job writes only its last step."""
 
+FREE_DISK_SHARE = 0.001
+"""The share of the time that they may always take."""
+
 MAX_DISK_SHARE = 0.005
 """The share of the time that they may take. They come up to twice as often if steps are long."""
 
@@ -19,7 +22,7 @@ def disk_interval_s(cost_s: float, world_size: int, between_s: float = 0.0) -> f
         cost_s: the time that the last one took, or 0 before the first one.
         between_s: a result of `time_between_faults_s`, or 0.
     """
-    wanted_s = worthwhile_s(cost_s, between_s or GPU_MTTF_S / world_size)
+    wanted_s = worthwhile_s(cost_s, between_s or GPU_MTTF_S / world_size, FREE_DISK_SHARE)
     return min(max(wanted_s, cost_s / MAX_DISK_SHARE, MIN_DISK_INTERVAL_S), MAX_DISK_INTERVAL_S)
 
 

@@ -86,7 +86,7 @@ def test_one_failure_rate_explains_all_standby_pools_of_byterobust():
 
 def test_the_effective_training_time_of_ft_hsdp(plan):
     """Its failure "every 18 minutes" is on the wall clock, and so includes the stall."""
-    job = f"--nodes 12 --save 0s --overhead 0% --copy 0s --setbacks 0% {WITHOUT_REPAIRS}"
+    job = f"--nodes 12 --save 0s --overhead 0% --copy 0s --state 0GB {WITHOUT_REPAIRS}"
     synchronous = plan(f"{job} --node-mttf {12 * (18 - 10)}m --restart 10m")["torchrun"]
     assert synchronous["goodput"] == pytest.approx(0.44, abs=0.005)
     # The stall of 3 minutes has two parts: one of 12 replicas leaves, and is back 7 minutes later.
@@ -128,7 +128,7 @@ def simulate(nodes: int, standby: int, unit: int, stop_s: float, interval_s: flo
 @pytest.mark.parametrize(("nodes", "replica_nodes"), [(4, 1), (32, 1), (64, 8)])
 def test_the_model_agrees_with_a_simulation(plan, nodes, replica_nodes):
     job = "--node-mttf 10d --repair 12h --restart 5m --recovery 1m --save 30s --overhead 0%"
-    job += " --copy 0s --setbacks 0%"
+    job += " --copy 0s --state 0GB"
     found = plan(f"--nodes {nodes} --replica-nodes {replica_nodes} {job} --total-loss-every 99999d")
     theirs, ours = found["torchrun"], found["resilient"]
     expected = simulate(nodes, theirs["standby_nodes"], nodes, 300, theirs["interval_s"], 30)
@@ -184,17 +184,17 @@ def test_a_journal_gives_the_times_and_with_enough_faults_the_rate(plan, tmp_pat
         name: its["value"] for name, its in inputs.items() if its["origin"][:7] == "journal"
     }
     expected = {"nodes": 1, "gpus_per_node": 4, "step": 2, "recovery": 3, "node_losses": 0}
-    assert measured == pytest.approx(expected | {"node_mttf": 100.2, "setbacks": 0})
+    assert measured == pytest.approx(expected | {"node_mttf": 100.2})
 
 
-def test_a_journal_gives_the_size_of_the_state_and_the_costs_of_sparse_commits(plan, tmp_path):
+def test_a_journal_of_an_older_release_gives_the_size_of_the_state(plan, tmp_path):
     job = Job(tmp_path / "journal.jsonl")
     job.start()
     job.feed(2.0, ev.PaceMeasured(2.0))
     job.feed(3.0, ev.WorkerStepped(job.worker(0), 0, 2, state_bytes=8116))
     job.feed(4.0, ev.CommitsChosen(job.worker(0), 0, 90, 0.75, 2.0, 1e4, 0.5, is_sparse=True))
     inputs = plan(str(job.path))["inputs"]
-    assert [inputs[name]["value"] for name in ("state", "overhead", "copy")] == [8116, 0.2, 0.25]
+    assert inputs["state"]["value"] == 8116
 
 
 def test_with_few_faults_the_rate_is_that_of_the_preset(plan, tmp_path):
@@ -255,11 +255,10 @@ def test_a_hopeless_job_still_gets_an_answer(plan, arguments):
     assert 0 <= plan(f"--nodes 64 {arguments}")["resilient"]["goodput"] < 0.1
 
 
-def test_short_steps_get_sparse_commits_unless_faults_are_frequent(plan):
-    job = "--nodes 8 --step 150ms --state 16GB --repair 0s"
+def test_copies_take_half_a_percent_unless_faults_are_frequent(plan):
+    job = "--nodes 8 --step 150ms --state 16GB --repair 0s --overhead 0% --save 0s"
     rare, frequent = (plan(f"{job} --node-mttf {time}")["resilient"] for time in ("100d", "5m"))
-    assert rare["is_sparse"] and not frequent["is_sparse"]
-    assert rare["healthy_cost"] < 0.01 < frequent["healthy_cost"]
+    assert rare["healthy_cost"] < 0.005 < frequent["healthy_cost"]
 
 
 def test_the_spot_preset_recommends_the_command_of_the_manual(capsys) -> None:

@@ -6,25 +6,18 @@ from statistics import fmean
 
 import pytest
 
-from resilient.core.protocol.setbacks import (
-    GPU_MTTF_S,
-    SPARSE_SHARE,
-    CopyInterval,
-    Setbacks,
-    sparse_commits_pay,
-    steps_between_copies,
-)
+from resilient.core.protocol.setbacks import GPU_MTTF_S, Setbacks, steps_between_copies
 
 HOUR = 3600
 OF_EIGHT_S = GPU_MTTF_S / 8
 
 
-@pytest.mark.parametrize(("copy_s", "expected"), [(0.0, 4), (0.05, 50), (4.0, 4000)])
-def test_copies_may_always_take_a_thousandth_of_the_time(copy_s: float, expected: int) -> None:
+@pytest.mark.parametrize(("copy_s", "expected"), [(0.0, 1), (0.05, 10), (4.0, 800)])
+def test_copies_may_always_take_half_a_percent(copy_s: float, expected: int) -> None:
     assert steps_between_copies(copy_s, 1.0, OF_EIGHT_S) == expected
 
 
-@pytest.mark.parametrize("between_s", [HOUR, 7.9 * HOUR])
+@pytest.mark.parametrize("between_s", [HOUR / 4, 2 * HOUR])
 def test_no_other_interval_has_a_smaller_sum_of_copies_and_repeated_steps(between_s: float) -> None:
     best = min(range(1, 1000), key=lambda steps: 0.5 / steps + steps / 2 / between_s)
     assert steps_between_copies(0.5, 1.0, between_s) == pytest.approx(best, abs=1)
@@ -53,22 +46,3 @@ def test_the_rate_follows_frequent_faults_after_a_long_calm() -> None:
         setbacks = reduce(Setbacks.with_one_at, steps, Setbacks())
         rates.append(HOUR / setbacks.time_between_s(OF_EIGHT_S, step, 2.0))
     assert fmean(rates) == pytest.approx(1, rel=0.05)
-
-
-@pytest.mark.parametrize(
-    ("commit_s", "between_s", "is_sparse"),
-    [
-        (0.009, OF_EIGHT_S, False),
-        (0.011, OF_EIGHT_S, True),
-        (0.011, HOUR, False),  # the copies and the repeated steps would take 1.7 %
-        (0.02, HOUR, True),
-        (0.05, 300, False),
-        (0.07, 300, True),
-    ],
-)
-def test_commits_are_sparse_if_that_saves_time_and_they_cost_a_percent(
-    commit_s, between_s, is_sparse
-) -> None:
-    num_steps = steps_between_copies(0.5, 1.0, between_s, SPARSE_SHARE)
-    interval = CopyInterval(num_steps, 0.5, 1.0, between_s, commit_s, is_sparse=True)
-    assert num_steps <= 100 and sparse_commits_pay(interval, between_s) == is_sparse

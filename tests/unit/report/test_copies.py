@@ -10,7 +10,6 @@ from resilient.ext.storage.messages import CheckpointOptions
 from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
 
 RUNS = tuple(RankRun(node, 0, 0, 1) for node in "abcd")
-NO_LOSS = "no step is lost, except from optimizer.step() to the end of a step"
 PLAN = Plan(0, RUNS, ("a", 1), ResumePoint(ResumeKind.INITIAL, 0), racks=(0, 0, 1, 1))
 
 
@@ -25,13 +24,13 @@ def nodes_with(shards: Sequence[int]) -> dict[str, NodeCopies]:
     return nodes
 
 
-def test_a_replica_helps_only_if_the_fault_spares_it() -> None:
+def test_each_fault_returns_to_the_newest_copy_that_it_spares() -> None:
     nodes = nodes_with([0, 0, 1, 1])
     nodes["c"] = replace(nodes["c"], disk_step=5)
     assert job_copies(PLAN, nodes).setbacks == {
-        "a rank dies": NO_LOSS,
+        "a rank dies": "10 steps back (memory)",
         "all ranks die": "10 steps back (memory)",
-        "a node is lost": NO_LOSS,
+        "a node is lost": "10 steps back (peer)",
         "a rack is lost": "10 steps back (peer)",
         "all nodes are lost": "15 steps back (disk)",
         "the disk is lost, too": "all steps are lost",
@@ -67,18 +66,7 @@ def test_the_job_tells_its_interval_and_the_reasons() -> None:
     nodes["a"] = replace(nodes["a"], interval=CopyInterval(20, 0.05, 2.5, 28440))
     assert job_copies(PLAN, nodes).interval == (
         "a memory checkpoint every 20 steps: it costs 0.05s, a step takes 2.5s, and a fault is "
-        "expected to need it every 7.9h (from a published rate and 0 recent cases)"
-    )
-
-
-def test_with_sparse_commits_each_fault_returns_to_a_copy() -> None:
-    nodes = nodes_with(range(4))
-    nodes["a"] = replace(nodes["a"], interval=CopyInterval(200, 0.05, 0.05, 28440, 0.01, True))
-    found = job_copies(PLAN, nodes)
-    assert found.setbacks["a rank dies"].endswith("back (memory)")
-    assert found.commits == (
-        "sparse commits: a commit takes 20.0% of a step, so the job copies its state every 10.00 s "
-        "instead, and a fault repeats the steps since then. --commits all avoids this"
+        "expected every 7.9h (from a published rate and 0 recent cases)"
     )
 
 

@@ -21,7 +21,6 @@ from resilient_run.report.summary import (
 )
 from resilient_run.report.text.incident_text import incident_lines, machine_lines
 from resilient_run.report.text.words import (
-    commits_text,
     cost_text,
     counted,
     duration,
@@ -108,7 +107,6 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += [f"missing: {text}" for text in summary.missing]
     incidents = incidents_of(summary)
     lines += incident_lines(summary, incidents)
-    lines += _commit_lines(summary)
     lines += machine_lines(machines_of(summary, incidents))
     lines += _pace_lines(summary, incidents)
     lines += _verification_lines(summary)
@@ -133,12 +131,6 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     elif summary.outcome is Outcome.DRAINED and not summary.journal.header.config.is_durable:
         lines.append("no step was saved, because the job has no --checkpoint-dir")
     return lines
-
-
-def _commit_lines(summary: Summary) -> list[str]:
-    if summary.sparse_commits and any(stop.num_redone for stop in summary.standstills):
-        return [commits_text(summary.sparse_commits)]
-    return []
 
 
 def _warning_lines(summary: Summary) -> list[str]:

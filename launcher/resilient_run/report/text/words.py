@@ -4,25 +4,12 @@ import signal
 from collections.abc import Sequence
 
 from resilient.core.protocol.model import ErrorInfo, Fault, FaultKind, Harm
-from resilient.core.protocol.setbacks import CopyInterval
 from resilient_run.report import features
 
 MAX_MESSAGE_CHARS = 400
 MAX_NAMED = 3
 """A cell of a table names so many nodes or incidents, and counts the others."""
 UNITS_S = {"d": 86400, "h": 3600, "m": 60, "s": 1}
-
-
-def commits_text(interval: CopyInterval) -> str:
-    """Say which steps the ranks commit, and what a commit costs."""
-    cost = f"a commit takes {interval.commit_s / interval.step_s:.1%} of a step"
-    if not interval.is_sparse:
-        return f"each step is committed: {cost}"
-    between = duration(interval.num_steps * interval.step_s)
-    return (
-        f"sparse commits: {cost}, so the job copies its state every {between} instead, and a fault "
-        "repeats the steps since then. --commits all avoids this"
-    )
 
 
 def fault_text(fault: Fault, *, with_message: bool = False) -> str:

@@ -48,7 +48,7 @@ WRITER_SILENCE_S = 10.0
 """No worker waits for a writer process that has shown no sign of life for this long."""
 
 _NAME = "resilient-checkpoints"
-_INTERVAL_FORMAT = struct.Struct("qdddd?")
+_INTERVAL_FORMAT = struct.Struct("qddd")
 
 # Indexes of the words that follow the ledger. Single words are followed by arrays, which have one
 # entry for each slot. _TO_SEND, _SENT and _ARRIVED contain numbers of checkpoints.
