@@ -161,6 +161,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monke
     for state in ({"t0": tensors["t0"]}, tensors, tensors):  # the slot grows, and is pinned again
         began_s = time.perf_counter()
         assert checkpoints.begin(StateCopy(3), part_of(3, state), encode(DiskRequest("")))
+        checkpoints.confirm()
         assert checkpoints.has_submitted_slot()
         took_s = time.perf_counter() - began_s
         memory.release(0)

@@ -55,10 +55,10 @@ def test_the_costs_of_pinning_and_of_a_communicator(python, figure):
         ones = torch.ones(1, device=(device := groups.pick_device(0)))
         num_bytes = 1 << {20 if IS_EMULATED else 31}
         host = torch.frombuffer(mmap.mmap(-1, num_bytes), dtype=torch.uint8)
-        place = host.fill_(1).data_ptr(), len(host)
-        found = {{"pinning": 1e9 * seconds(pinning.pin, *place) / len(host)}}
+        memory = pinning.PinnedMemory(host.fill_(1).data_ptr(), len(host))
+        found = {{"pinning": 1e9 * seconds(memory.pin, 0, len(host)) / len(host)}}
         assert host.is_pinned()
-        found["unpinning"] = 1e9 * seconds(pinning.unpin, *place) / len(host)
+        found["unpinning"] = 1e9 * seconds(memory.unpin) / len(host)
         before_bytes = torch.cuda.mem_get_info()[0]
         groups.join_alone(device)
         assert dist.all_reduce(ones, async_op=True).wait() and ones.item() == 1

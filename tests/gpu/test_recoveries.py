@@ -424,14 +424,14 @@ from tests.support.waiting import wait_at_gate
 slots._SMALL_BYTES = 0  # as with a real model, a thread pins the memory
 may_pin, has_pinned = threading.Event(), threading.Event()
 
-def pin_in_a_capture(*args, pin=pinning.pin):
+def pin_in_a_capture(*args, pin=pinning.PinnedMemory.pin):
     may_pin.wait()
     try:
         pin(*args)
     finally:
         has_pinned.set()
 
-pinning.pin = pin_in_a_capture
+pinning.PinnedMemory.pin = pin_in_a_capture
 
 @resilient.train
 def main(job):

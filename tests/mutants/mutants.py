@@ -83,9 +83,9 @@ MUTANTS = {
     ),
     "a copy is not read back": Mutant(
         "resilient/core/state/copies/copier.py",
-        old="return self._watch.written({name: copies[name] for name in self._names})",
-        new="return set()",
-        killer=CHECKPOINTS + "test_a_torn_copy_of_a_device_is_no_checkpoint",
+        old="(torn := read_back.torn())",
+        new="(torn := set())",
+        killer=CHECKPOINTS + "test_a_torn_copy_of_a_device_is_no_checkpoint[True]",
     ),
     "a restored attribute of an optimizer is taken for one of the set-up": Mutant(
         "resilient/core/state/objects/optimizer_attributes.py",
@@ -152,7 +152,7 @@ MUTANTS = {
     ),
     "a shard overwrites its last whole checkpoint": Mutant(
         "resilient/core/state/copies/memory_checkpoint.py",
-        old="free -= self._kept_slots(slots)",
+        old="free -= self._kept_slots(task)",
         new="pass",
         killer=CHECKPOINTS + "test_a_shard_never_overwrites_the_only_whole_step",
     ),
@@ -164,8 +164,8 @@ MUTANTS = {
     ),
     "a slot keeps its label while it is overwritten": Mutant(
         "resilient/core/state/copies/memory_checkpoint.py",
-        old="self.memory.erase(slot)",
-        new="pass",
+        old="        memory.erase(slot)\n",
+        new="",
         killer=CHECKPOINTS + "test_an_unconfirmed_copy_is_no_checkpoint_and_spares_the_newest",
     ),
     # ------------------------------------------------------------ the small state

@@ -17,7 +17,7 @@ from resilient.core.protocol.node_memory.budget import (
 from resilient.core.protocol.node_memory.images import slots_of
 
 GB = 10**9
-OWN, RECEIVED, DURABLE, SPARES = Use
+OWN, RECEIVED, DURABLE, SPARES, _ = Use
 
 
 def of_shards(num_shards: int, num_bytes: int, spare_bytes: int) -> Wishes:
@@ -25,7 +25,7 @@ def of_shards(num_shards: int, num_bytes: int, spare_bytes: int) -> Wishes:
     sizes = [
         {slot: num_bytes for its in slots for slot in its[use]} for use in (OWN, RECEIVED, DURABLE)
     ]
-    return dict(zip(Use, [*sizes, {-1: spare_bytes}], strict=True))
+    return {OWN: sizes[0], RECEIVED: sizes[1], DURABLE: sizes[2], SPARES: {-1: spare_bytes}}
 
 
 @pytest.mark.parametrize(

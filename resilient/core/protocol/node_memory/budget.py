@@ -37,6 +37,7 @@ class Use(enum.IntEnum):
     RECEIVED = 1
     DURABLE = 2
     SPARES = 3
+    EXTRA = 4
 
 
 _NAMES = {
@@ -44,12 +45,14 @@ _NAMES = {
     Use.RECEIVED: "the shards of the previous node",
     Use.DURABLE: "a copy for the disk",
     Use.SPARES: "spares",
+    Use.EXTRA: "further memory checkpoints",
 }
-_COSTS = {
-    Use.OWN: "A fault that no replica survives returns to a checkpoint on disk",
+COSTS = {
+    Use.OWN: "After a fault, the job returns to a checkpoint on disk, or to step 0 if it has none",
     Use.RECEIVED: "The loss of the previous node returns to a checkpoint on disk",
     Use.DURABLE: "The training waits while checkpoints are written",
     Use.SPARES: "A replacement starts only after the fault",
+    Use.EXTRA: "No memory checkpoint is taken while an older one is sent or written to disk",
 }
 
 Wishes = Mapping[Use, Mapping[int, int]]
@@ -99,7 +102,7 @@ def retain(wishes: Wishes, room: Room) -> frozenset[Use]:
             # A first checkpoint that cannot be sent would be the only one for a whole interval.
             wanted |= wishes.keys() & {Use.RECEIVED}
         # If one node has no memory checkpoints, no node makes any.
-        is_useless = use is Use.RECEIVED and Use.OWN in wishes.keys() - kept
+        is_useless = use in (Use.RECEIVED, Use.EXTRA) and Use.OWN in wishes.keys() - kept
         if not is_useless and _num_bytes(wishes, wanted) <= room.budget_bytes:
             kept.add(use)
     return frozenset(kept)
@@ -164,7 +167,7 @@ def shortage(wishes: Wishes, room: Room) -> str:
         f"{_size(room.limit_bytes)} were in use, which leaves {_size(room.budget_bytes)} after "
         "the margin. "
         + (f"The node keeps {listed(sorted(kept))}. " if kept else "")
-        + ". ".join(_COSTS[use] for use in refused)
+        + ". ".join(COSTS[use] for use in refused)
     )
 
 

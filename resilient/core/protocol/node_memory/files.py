@@ -23,7 +23,7 @@ from typing import ClassVar
 
 from resilient.core.system_calls import memfd_create
 
-TABLE_BYTES = 3 << 17
+TABLE_BYTES = 5 << 17
 """The room for the table at the start of region 0. The directory follows."""
 
 FLOCK = struct.Struct("hhqqi4x")

@@ -9,12 +9,17 @@ replaces the older one of its pair, so a complete checkpoint is always there, ev
 copies is killed. These slots keep their memory, because a GPU needs it pinned. All other kinds of
 images take any free slot, and return its memory; see loose.py.
 
+The replicas on a node divide a copy into *shares*. Each slot has a *mark* for each share, and **its
+image counts only while all marks are equal.** A rank changes its mark before it writes, and sets it
+to a number that stands for the new image when its share is complete. So no rank waits for another
+one, and any of them may die at any moment.
+
 A rank *submits* a slot to have it written to disk. The writer process of the node writes the slot,
 and then *releases* it. No rank changes a submitted slot. The submission is one word in this memory,
 so it survives the death of the rank and of the writer process.
 
-If the state is sharded, each shard has three more slots; see `ShardSlots`. A rank can ask the
-writer process to send a checkpoint to the next node. This request is one word, too.
+Each shard has further slots; see `ShardSlots`. A rank can ask the writer process to send a
+checkpoint to the next node. This request is one word, too.
 
 The agent never maps a slot. Otherwise the kernel would count the checkpoints as memory of the agent
 when it looks for a process to kill.
@@ -37,8 +42,11 @@ from resilient.core.protocol.node_memory.ledger import LOOSE_SLOTS, MAX_SLOTS, N
 from resilient.core.protocol.setbacks import CopyInterval
 from resilient.core.system_calls import memfd_create
 
-SLOTS_PER_SHARD = 5
+SLOTS_PER_SHARD = 7
 MAX_SHARDS = MAX_SLOTS // SLOTS_PER_SHARD
+MAX_SHARES = 8
+WRITING, BROKEN = -1, -2
+"""The marks of a share that is not complete."""
 _LARGE_PER_RANK = 3  # a result, a continuation, and an image that is being freed
 LARGE_SLOTS = LOOSE_SLOTS[: _LARGE_PER_RANK * MAX_SHARDS]
 RECORD_SLOTS = LOOSE_SLOTS[len(LARGE_SLOTS) :]
@@ -58,9 +66,11 @@ _DURABLE_STEP, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _INTERV
 _WRITE_NS = _INTERVAL + len(CopyInterval._fields)
 _SCHEDULE_NOTE = _WRITE_NS + 1
 _ARRAYS = _SCHEDULE_NOTE + 3
-_SUBMITTED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _TABLE = (
-    _ARRAYS + index * MAX_SLOTS for index in range(7)
+_SUBMITTED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _NUM_CLEARS, _MARKS = (
+    _ARRAYS + index * MAX_SLOTS for index in range(8)
 )
+_PROPOSALS = _MARKS + MAX_SHARES * MAX_SLOTS  # one for each share of each shard
+_TABLE = _PROPOSALS + MAX_SHARES * MAX_SHARDS
 
 
 class ShardSlots(NamedTuple):
@@ -73,17 +83,20 @@ class ShardSlots(NamedTuple):
         durable: one slot for durable checkpoints, if the state is sharded. A separate one is needed
             because the pairs of all nodes must keep the same step, even if one node writes its
             files slowly.
+        extra: further slots like `own`. They get memory if checkpoints have to wait for a slot,
+            because an older one is being sent or written to disk.
     """
 
     own: range
     received: range
     durable: range
+    extra: range
 
 
 def slots_of(index: int) -> ShardSlots:
     """Return the slots for the shard with this position among the shards of its node."""
     slots = range(index * SLOTS_PER_SHARD, (index + 1) * SLOTS_PER_SHARD)
-    return ShardSlots(slots[:2], slots[2:4], slots[4:])
+    return ShardSlots(slots[:2], slots[2:4], slots[4:5], slots[5:])
 
 
 def is_received(slot: int) -> bool:
@@ -220,7 +233,7 @@ class NodeMemory(RegionFiles):
         for slot in slots:
             start = _TABLE + _ENTRY_WORDS * slot
             *words, checksum = self._words[start : start + _ENTRY_WORDS].tolist()
-            if words[0] and checksum == zlib.crc32(_ENTRY.pack(*words)):
+            if words[0] and checksum == zlib.crc32(_ENTRY.pack(*words)) and self._has_shares(slot):
                 found.append(Image.from_words(words))
         return sorted(found, key=lambda image: image.number, reverse=True)
 
@@ -233,15 +246,24 @@ class NodeMemory(RegionFiles):
         start = _TABLE + _ENTRY_WORDS * slot
         return self._words[start + 1] if self._words[start] else None
 
+    def num_clears(self, slot: int) -> int:
+        """Return a number that changes when a slot of a shard is freed. A GPU would go on writing
+        to the freed pages through an older mapping."""
+        return self._words[_NUM_CLEARS + slot]
+
     def reserve(self, slot: int, num_bytes: int) -> mmap.mmap:
         """Map a slot for writing, and let the kernel provide its memory now.
 
         Raises:
             OSError: there is not enough memory.
         """
-        fd, offset = self.place_of(slot)
         with self._growing(slot, num_bytes):
-            huge_pages.provide(fd, offset, num_bytes)
+            huge_pages.provide(*self.place_of(slot), num_bytes)
+        return self.map(slot, num_bytes)
+
+    def map(self, slot: int, num_bytes: int) -> mmap.mmap:
+        """Map a slot that has its memory, for writing."""
+        fd, offset = self.place_of(slot)
         return mmap.mmap(fd, num_bytes, offset=offset)
 
     @contextmanager
@@ -284,7 +306,9 @@ class NodeMemory(RegionFiles):
             if self.ledger.taken_bytes(slot):
                 self.erase(slot)
                 self.set_frozen(slot, FrozenPrefix())
+                self._words[_NUM_CLEARS + slot] += 1
                 self.clear(slot)
+                self._words[_NUM_CLEARS + slot] += 1  # a rank may have mapped it meanwhile
 
     def clear(self, slot: int) -> None:
         """Erase the image in a slot of any kind, and return its memory."""
@@ -324,6 +348,27 @@ class NodeMemory(RegionFiles):
         self._words[_FROZEN_ID + slot] = 0
         self._words[_FROZEN_BYTES + slot] = prefix.num_bytes
         self._words[_FROZEN_ID + slot] = prefix.frozen_id
+
+    # ------------------------------------------------------------ shares
+
+    def marks(self, slot: int) -> list[int]:
+        start = _MARKS + MAX_SHARES * slot
+        return self._words[start : start + MAX_SHARES].tolist()
+
+    def set_marks(self, slot: int, shares: Iterable[int], mark: int) -> None:
+        for share in shares:
+            self._words[_MARKS + MAX_SHARES * slot + share] = mark
+
+    def _has_shares(self, slot: int) -> bool:
+        return slot >= MAX_SLOTS or len(set(self.marks(slot))) == 1
+
+    def propose(self, index: int, share: int, word: int) -> None:
+        """Leave a word for the other replicas of the shard with this position; see shares.py."""
+        self._words[_PROPOSALS + MAX_SHARES * index + share] = word
+
+    def proposals(self, index: int, num_shares: int) -> list[int]:
+        start = _PROPOSALS + MAX_SHARES * index
+        return self._words[start : start + num_shares].tolist()
 
     # ------------------------------------------------------------ other nodes
 
@@ -385,9 +430,9 @@ class NodeMemory(RegionFiles):
         self._words[_SUBMITTED + slot] = 0
 
     def submitted(self) -> dict[int, int]:
-        """Return the size of the checkpoint in each submitted slot."""
-        words, slots = self._words, self.ledger.slots()
-        return {slot: size for slot in slots if (size := words[_SUBMITTED + slot])}
+        """Return the size of the checkpoint in each submitted slot that has all of its shares."""
+        sizes = ((slot, self._words[_SUBMITTED + slot]) for slot in self.ledger.slots())
+        return {slot: size for slot, size in sizes if size and self._has_shares(slot)}
 
     @property
     def durable_step(self) -> int:

@@ -15,12 +15,12 @@ from contextlib import suppress
 from resilient.core.host_memory import total_and_free_bytes
 from resilient.core.protocol.node_memory.budget import Room, Use, Wishes, admits, is_over, retain
 
-MAX_SLOTS = 640
+MAX_SLOTS = 896
 """The number of slots for shards."""
 LOOSE_SLOTS = range(MAX_SLOTS, MAX_SLOTS + 2176)
 """The slots for held images, which follow them; see loose.py."""
 
-_OF_SLOTS = Use.OWN, Use.RECEIVED, Use.DURABLE
+_OF_SLOTS = Use.OWN, Use.RECEIVED, Use.DURABLE, Use.EXTRA
 _NO_SLOT = -1  # for the spares
 # Single words are followed by arrays, which have one entry for each slot.
 _LIMIT, _LEFT, _LEFT_BEFORE_RECOVERY, _HAS_TRAINED, _IS_SHORT = range(5)

@@ -2,6 +2,7 @@
 
 memory_checkpoint.py   the checkpoints in the memory of the node, with these parts:
 roles.py           which rank copies which shard
+shares.py          which tensors, if a shard has replicas on its node
 schedule.py        at which steps
 slots.py           the memory; pinning.py lets a GPU write to it
 copier.py          the copies in progress

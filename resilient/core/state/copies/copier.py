@@ -10,15 +10,16 @@ evaluation with averaged ones. A copy that differs is *torn*. After the first to
 the devices of all ranks finish each copy before they go on.
 """
 
-import mmap
 import threading
 from collections.abc import Callable, Collection, Sequence
+from mmap import mmap
 
 import torch
 from torch import Tensor
 
-from resilient.core.state.copies.part_files import read_tensors
+from resilient.core.state.copies.part_files import PartImage, tensors_in
 from resilient.core.state.extension import CopyCheck, objection_of
+from resilient.core.state.parts import Part
 from resilient.core.state.snapshot import ToHost
 from resilient.core.state.threads import start_thread
 from resilient.core.state.watch import WriteWatch
@@ -60,18 +61,24 @@ class Copier:
 
 
 class ReadBack:
-    """Compares the copies of device tensors with their checksums. It keeps no tensor alive."""
+    """Compares the copies of device tensors with their checksums. It keeps no source alive.
+
+    Args:
+        names: the tensors to compare.
+        data: the slot, which has at least these tensors of the image.
+    """
 
     def __init__(
-        self, watch: WriteWatch, names: Collection[str], data: mmap.mmap, num_bytes: int
+        self, watch: WriteWatch, names: Collection[str], part: Part, image: PartImage, data: mmap
     ) -> None:
-        self._watch, self._names, self._data, self._num_bytes = watch, names, data, num_bytes
+        self._watch, self._names, self._data = watch, names, data
+        self._manifest, self._files = part.manifest, image.files
         watch.fetch()
 
     def torn(self) -> set[str]:
         """Return the names of the wrong copies. They are read as a restore would read them."""
-        _, copies = read_tensors(memoryview(self._data)[: self._num_bytes])
-        return self._watch.written({name: copies[name] for name in self._names})
+        data = memoryview(self._data)
+        return self._watch.written(tensors_in(data, self._manifest, self._files, self._names))
 
 
 class Copy:

@@ -7,7 +7,7 @@ step. `wait_for_copies` precedes the next change of the state. A checkpoint on d
 such a copy, which the writer process then writes to disk.
 
 `MemoryCheckpoints` joins three parts: the `MemorySchedule` decides when, the `CopySlots` have the
-memory, and the `Copier` has the copies in progress.
+memory, and the `Copier` has the copies in progress. Replicas divide the work; see shares.py.
 
 The budget of the node may shrink between two steps, as in an evaluation. So a thread watches it
 while the rank trains, and shares a lock with the methods that use the slots.
@@ -16,14 +16,17 @@ while the rank trains, and shares a lock with the methods that use the slots.
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Concatenate, NamedTuple
 
 from resilient.core.protocol.model import ResumePoint, StateCopy, Version
 from resilient.core.protocol.node_memory.budget import Turn
 from resilient.core.protocol.node_memory.images import (
+    BROKEN,
+    MAX_SHARES,
     SLOTS_PER_SHARD,
+    WRITING,
     Image,
     NodeMemory,
     is_received,
@@ -36,6 +39,7 @@ from resilient.core.state.copies.copier import Copier, Copy, ReadBack
 from resilient.core.state.copies.part_files import PartImage, read_image
 from resilient.core.state.copies.roles import (
     CopyRole,
+    CopyTask,
     Places,
     encode_labels,
     redundancy_of,
@@ -49,7 +53,8 @@ from resilient.core.state.copies.schedule import (
     MemorySchedule,
     Readiness,
 )
-from resilient.core.state.copies.slots import CopySlots
+from resilient.core.state.copies.shares import Share, propose, proposed_slots, share_of
+from resilient.core.state.copies.slots import CopySlots, MappedSlot
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.extension import CopyCheck
 from resilient.core.state.parts import Part
@@ -57,6 +62,7 @@ from resilient.core.state.threads import start_thread
 from resilient.core.state.watch import WriteWatch
 from resilient.errors import CheckpointMissing
 
+_POLL_S = 0.005
 _WATCH_S = 0.1  # the agent measures a nearly full node as often
 
 
@@ -78,6 +84,25 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     """Return the content of a slot without copying it. It is valid until the slot is written."""
     part, attachment = read_image(memory.read(slot, num_bytes))
     return SlotContent(part, *decode(attachment, tuple[bytes | None, int]))
+
+
+def _copy(
+    share: Share,
+    part: Part,
+    image: PartImage,
+    slot: MappedSlot,
+    watch: WriteWatch | None,
+    checks: Sequence[CopyCheck],
+    done: Callable[[str], None],
+) -> Copy:
+    """Begin to write a share of an image to a slot."""
+    for start, piece in share.pieces:
+        if isinstance(piece, bytes):
+            slot.data[start : start + len(piece)] = piece
+    names = [name for name in share.names if watch and name in watch]
+    names = [name for name in names if not part.tensors[name].is_cpu]
+    read_back = ReadBack(watch, names, part, image, slot.data) if watch and names else None
+    return Copy(slot.pairs(share.pieces), read_back, checks, done)
 
 
 def _locked[**P, R](
@@ -126,6 +151,9 @@ class MemoryCheckpoints:
         self._racks: Sequence[int] = ()  # of each rank
         self._cost_s = 0.0
         self._last: dict[int, Copy] = {}  # of the last agreement, by shard
+        self._divided: dict[int, int] = {}  # the slot of each of these copies that has shares
+        self._published_share: tuple[int, bool] | None = None  # its step, and if it is for the disk
+        self._may_divide = True  # False after the share of another replica has failed
         self._unconfirmed_step: int | None = None  # from an agreement until `confirm`
         self._lock = threading.RLock()
         self._watch: tuple[threading.Thread, threading.Event] | None = None  # and its end
@@ -157,7 +185,8 @@ class MemoryCheckpoints:
         role = self._role = role_of(rank, places, racks, has_copies=copy_every != 0)
         self._racks = racks or [node for node, _ in places]
         self._cost_s, self._last, self._unconfirmed_step = 0.0, {}, None
-        self._slots.enter(role, was_idle=generation > self.schedule.generation + 1)
+        self._divided, self._published_share, self._may_divide = {}, None, True
+        self._slots.enter(role)
         self.schedule = MemorySchedule(
             role,
             step,
@@ -204,8 +233,8 @@ class MemoryCheckpoints:
 
     @property
     def shards(self) -> list[int]:
-        """The shards that this rank copies for its node."""
-        return list(self._role.tasks)
+        """The shards of which this rank copies all or a share, for its node."""
+        return [*self._role.tasks, *self._role.shares]
 
     @property
     def is_on(self) -> bool:
@@ -247,10 +276,22 @@ class MemoryCheckpoints:
             self.memory.ledger.note_training()
         self._slots.prepare_again()
         cost_s = self._cost_s + sum(copy.waited_s for copy in self._last.values())
-        progress = self._copy_progress()
+        progress, role = self._copy_progress(), self._role
+        if progress == FAILED and self._published_share is not None:
+            self._may_divide, (step_of_share, is_durable) = False, self._published_share
+            self._published_share = None
+            if is_durable:
+                self._note(f"checkpoint of step {step_of_share} was not written: it lacks a share")
+        usable = {shard: self._slots.usable(shard) for shard in role.tasks}
+        for shard, task in (*role.tasks.items(), *role.shares.items()):
+            if task.num_shares > 1:
+                slots = usable.get(shard, task.pool) if self._may_divide else ()
+                propose(self.memory, task, sizes[shard], slots)
+        if not role.is_sharded:  # the newest checkpoint may be on its way to the disk
+            usable = {s: usable[s] | self._kept_slots(task) for s, task in role.tasks.items()}
         return Readiness(
             self._slots.status,
-            num_slots=min(map(self._num_slots, self.shards), default=SLOTS_PER_SHARD),
+            num_slots=min(map(len, usable.values()), default=SLOTS_PER_SHARD),
             copy=progress,
             transfer=self._transfer_progress(),
             step_us=math.ceil(1e6 * self.schedule.time_of_step_s(step, time.monotonic(), cost_s)),
@@ -264,35 +305,36 @@ class MemoryCheckpoints:
         self.copier.must_wait |= any(copy.is_torn for copy in self.copier.to())
         return self.copier.must_wait
 
-    def _num_slots(self, shard: int) -> int:
-        """Return the number of slots that could take a copy of a shard, or that keep one."""
-        own = self._role.tasks[shard].own
-        usable = set(own).difference(self.memory.submitted())
-        return len(usable if self._role.is_sharded else usable | self._kept_slots(own))
-
-    def _kept_slots(self, slots: Collection[int]) -> set[int]:
-        """Return those of the slots of one shard whose checkpoints no new one may replace."""
-        images = self.memory.images(slots)
+    def _kept_slots(self, task: CopyTask) -> set[int]:
+        """Return the slots of a shard whose checkpoints no new one may replace."""
+        images = self.memory.images(task.pool)
         if not self._role.is_sharded:
             return {image.slot for image in images[:1]}
         newest = {image.turn: image.slot for image in reversed(images)}
         return {newest[turn] for turn in newest.keys() & self.schedule.kept}
 
     def _images_of(self, turn: Turn) -> dict[int, Image | None]:
-        """Return the complete checkpoint of this turn for each of the `shards`, if there is one."""
+        """Return the complete checkpoint of this turn for each task, if there is one."""
         found = {}
         for shard, task in self._role.tasks.items():
-            images = self.memory.images(task.own)
+            images = self.memory.images(task.pool)
             found[shard] = next((image for image in images if image.turn == turn), None)
         return found
 
     def _copy_progress(self) -> int:
-        """Return the progress of this rank's copies for the pending checkpoint."""
-        if (turn := self.schedule.pending) is None:
-            return DONE
-        if any(copy.is_running for copy in self._last.values()):
+        """Return the progress of this rank's copies for the last checkpoint."""
+        if any(copy.is_running for copy in self._last.values()) or self._awaits_shares():
             return RUNNING
-        return DONE if all(self._images_of(turn).values()) else FAILED
+        turn = self.schedule.pending
+        return DONE if turn is None or all(self._images_of(turn).values()) else FAILED
+
+    def _awaits_shares(self) -> bool:
+        """Return whether a replica is still writing its share of the last checkpoint."""
+        return any(WRITING in self.memory.marks(slot) for slot in self._divided.values())
+
+    def _wait_for_shares(self) -> None:
+        while self._awaits_shares() and not self.is_aborted():
+            time.sleep(_POLL_S)
 
     def _transfer_progress(self) -> int:
         """Return the progress of this rank's shards on their way to the next node."""
@@ -336,7 +378,14 @@ class MemoryCheckpoints:
                 self.memory.free_except(role.used)  # the slots of another mesh
         if begins:
             self.discard()
-            self._last, self._unconfirmed_step = {}, step
+            self._last, self._divided, self._unconfirmed_step = {}, {}, step
+            self._published_share = None
+            for shard, task in (*role.tasks.items(), *role.shares.items()):
+                slots = proposed_slots(self.memory, task) if task.num_shares > 1 else set()
+                if slots and (free := slots - self._kept_slots(task)):
+                    self._divided[shard] = min(free)
+        elif schedule.lacks_slots and (role.is_sharded or self.memory.submitted()):
+            self._slots.prepare_extra()
         return begins
 
     def _erase_before(self, turn: Turn) -> None:
@@ -345,7 +394,7 @@ class MemoryCheckpoints:
         Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
         """
         role = self._role
-        kept = set[int]().union(*(self._kept_slots(task.own) for task in role.tasks.values()))
+        kept = set[int]().union(*map(self._kept_slots, role.tasks.values()))
         for image in self.memory.checkpoints():
             if is_received(image.slot):
                 is_useless = role.leads and image.turn not in self.schedule.kept
@@ -368,7 +417,7 @@ class MemoryCheckpoints:
         Call this after each step."""
         if step > self.schedule.first_step + WARM_UP_STEPS:
             self.memory.ledger.note_training()
-        if self._role.tasks and self._watch is None:
+        if self.shards and self._watch is None:
             has_ended = threading.Event()
             self._watch = start_thread("resilient-budget", self._watch_budget, has_ended), has_ended
         if self.memory.ledger.is_short:
@@ -376,7 +425,7 @@ class MemoryCheckpoints:
 
     def _watch_budget(self, has_ended: threading.Event) -> None:
         while not has_ended.wait(_WATCH_S) and not self.is_aborted():
-            if self.memory.ledger.is_short:
+            if self.memory.ledger.is_short or self._slots.stale():
                 self._give_up_surplus()
 
     def end_watch(self) -> None:
@@ -402,7 +451,7 @@ class MemoryCheckpoints:
     @_locked
     def can_write(self) -> bool:
         """Whether this rank makes memory checkpoints, and has the memory for them."""
-        return self._slots.can_write
+        return bool(self.shards) and self._slots.can_write
 
     @_locked
     def begin(
@@ -429,55 +478,82 @@ class MemoryCheckpoints:
         Returns:
             False if there is no memory for the state.
         """
-        self._slots.wait_reserved()
-        task = self._role.tasks[label.shard]
-        slots = task.own if request is None else task.durable
+        shard, memory, is_durable = label.shard, self.memory, request is not None
+        task = self._role.tasks.get(shard) or self._role.shares[shard]
+        slots = task.slots_for(is_durable=is_durable)
+        # Only the copy on which the ranks have agreed is divided. The first replica makes others.
+        is_agreed = label.step == self._unconfirmed_step and slots == task.pool
+        common_slot = self._divided.get(shard) if is_agreed else None
+        if task.share:
+            if common_slot is not None:
+                self._begin_share(task, common_slot, label, part, watch)
+            return True
         self.copier.discard(slots)
+        if not is_agreed:
+            self._slots.wait_reserved()
+            if slots == task.pool:
+                self._wait_for_shares()
+
         part = part._replace(hashes=watch.hashes(part.tensors) if watch else {})
         image = PartImage(part, encode([request, time.monotonic_ns()]))
-        step, num_bytes = part.manifest.step, image.num_bytes
-        fitting = self._slots.find(label.shard, num_bytes, is_durable=request is not None)
-        free = fitting - self.memory.submitted().keys()
-        if slots == task.own and self.is_on:  # or else the only slot has a copy for the disk
-            free -= self._kept_slots(slots)
-        if not free:
+        free = self._slots.find(shard, image.num_bytes, is_durable=is_durable)
+        free -= memory.submitted().keys()
+        if slots == task.pool and self.is_on:  # or else the only slot has a copy for the disk
+            free -= self._kept_slots(task)
+        if (slot := min(free, default=-1) if common_slot is None else common_slot) not in free:
             return False
-        slot = min(free)
-        self.memory.erase(slot)
-        checkpoint = Image(time.monotonic_ns(), label, num_bytes, slot)
-        mapped, frozen = self._slots[slot], image.frozen
-        first = self.memory.keep_frozen(slot, frozen)
-        pieces = [(start, piece) for start, piece in image.pieces if start >= first]
-        for start, piece in pieces:
-            if isinstance(piece, bytes):
-                mapped.data[start : start + len(piece)] = piece
 
+        memory.erase(slot)
+        memory.release(slot)  # an image that lacks a share may have been submitted
+        num_shares = 1 if common_slot is None else task.num_shares
+        frozen, mapped = image.frozen, self._slots[slot]
+        first = memory.keep_frozen(slot, frozen)
+        share = share_of(image, part.manifest, label, 0, num_shares, first)
+        memory.set_marks(slot, [0, *range(num_shares, MAX_SHARES)], share.mark)
+        checkpoint = Image(time.monotonic_ns(), label, image.num_bytes, slot)
         sends = task.sends and label.turn == self.schedule.sending
 
-        def done(problem: str) -> None:
+        def publish(problem: str) -> None:
             if not problem:
-                self.memory.set_frozen(slot, frozen)
-                if request is not None:
-                    self.memory.submit(checkpoint)
+                memory.set_frozen(slot, frozen)
+                if is_durable:
+                    memory.submit(checkpoint)
                 elif sends:
-                    self.memory.request_sending(checkpoint)
+                    memory.request_sending(checkpoint)
                 if is_kept:
-                    self.memory.publish(checkpoint)
-            elif request is not None:
-                self._note(f"checkpoint of step {step} was not written: {problem}")
+                    memory.publish(checkpoint)
+                if num_shares > 1:
+                    self._published_share = label.step, is_durable
+            elif is_durable:
+                self._note(f"checkpoint of step {label.step} was not written: {problem}")
 
-        entries, read_back = part.manifest.entries, None
-        on_device = [
-            name
-            for name, tensor in part.tensors.items()
-            if not tensor.is_cpu and not (first and entries[name].is_frozen)
-        ]
-        if watch is not None and (names := [name for name in on_device if name in watch]):
-            read_back = ReadBack(watch, names, mapped.data, num_bytes)
-        self.copier.add(slot, copy := Copy(mapped.pairs(pieces), read_back, checks, done))
-        if slots == task.own:
-            self._last[label.shard] = copy
+        self.copier.add(slot, copy := _copy(share, part, image, mapped, watch, checks, publish))
+        if slots == task.pool:
+            self._last[shard] = copy
         return True
+
+    def _begin_share(
+        self, task: CopyTask, slot: int, label: StateCopy, part: Part, watch: WriteWatch | None
+    ) -> None:
+        """Copy the share of a replica that is not the first one."""
+        memory, image = self.memory, PartImage(part)
+        share = share_of(image, part.manifest, label, task.share, task.num_shares, 0)
+        self.copier.join([slot])
+        memory.set_marks(slot, [task.share], WRITING)
+
+        def mark(problem: str) -> None:
+            is_good = not problem and mapped.num_clears == memory.num_clears(slot)
+            memory.set_marks(slot, [task.share], share_mark if is_good else BROKEN)
+
+        try:
+            share_mark, mapped = share.mark, self._slots.map_for_share(slot, image.tensors_end)
+            copy = _copy(share, part, image, mapped, watch, (), mark)
+        except OSError:  # the first replica then makes the next copies alone
+            memory.set_marks(slot, [task.share], BROKEN)
+            return
+        copy.confirm()  # nothing counts before the first replica has confirmed its share
+        self.copier.add(slot, copy)
+        self._last[label.shard] = copy
 
     @_locked
     def confirm(self) -> None:
@@ -504,7 +580,9 @@ class MemoryCheckpoints:
     def has_submitted_slot(self) -> bool:
         """Return whether the writer process is still writing a slot of this rank to disk."""
         for task in (tasks := self._role.tasks.values()):
-            self.copier.join(task.durable)
+            self.copier.join(task.slots_for(is_durable=True))
+        if tasks and not self._role.is_sharded:
+            self._wait_for_shares()
         pairs = {task.pair for task in tasks}
         return any(slot // SLOTS_PER_SHARD in pairs for slot in self.memory.submitted())
 
@@ -517,7 +595,7 @@ class MemoryCheckpoints:
         memory, deadline_s = self.memory, time.monotonic() + timeout_s
         memory.mark_stale()
         while memory.submitted() and time.monotonic() < deadline_s and memory.is_writer_alive:
-            time.sleep(0.005)
+            time.sleep(_POLL_S)
 
     def wait_for_copies(self) -> None:
         """Let the current stream wait until the state may change. The host does not wait."""

@@ -13,14 +13,15 @@ A tensor that may differ between the shards has its name only in a leading shard
 would save that one. Elsewhere the name ends with the number of the shard, as in "model.mean@3".
 
 An *image* has the files of a part in one buffer, one after the other. The frozen parameters come
-first, and a table of the files comes last.
+first, then the other tensors, and a table of the files comes last. So the tensors have the same
+places in the images of all replicas.
 
 The package safetensors cannot write into given memory, or read a file piece by piece. So this
 module follows its specification, https://github.com/huggingface/safetensors#format.
 """
 
 import mmap
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import product
 from math import gcd, prod
@@ -108,12 +109,16 @@ def files_of(part: Part) -> dict[str, list[Piece]]:
     """Return the content of each file of a part. No tensor is copied."""
     manifest, shard = part.manifest, part.manifest.placement.shard
     files: dict[str, list[Piece]] = {}
-    key = shard, manifest.placement.is_leading, manifest.frozen_id, tuple(manifest.entries.items())
-    for name, header, boxes in _lay_out(*key):
+    for name, header, boxes in _layout_of(manifest):
         files[name] = [header, *(stored.of(part.tensors[stored.name].detach()) for stored in boxes)]
     files[manifest_name(shard)] = [msgspec.json.encode(manifest)]
     files[metadata_name(shard)] = wrap(encode(part.metadata))
     return files
+
+
+def _layout_of(manifest: Manifest) -> list[tuple[str, bytes, list[StoredBox]]]:
+    place, entries = manifest.placement, tuple(manifest.entries.items())
+    return _lay_out(place.shard, place.is_leading, manifest.frozen_id, entries)
 
 
 # The training waits for this, and the next checkpoint has the same layout.
@@ -251,7 +256,9 @@ class PartImage:
 
     Attributes:
         pieces: everything that must be written, each with the position of its first byte.
+        names: for each piece, the name of the tensor to which it belongs, or "".
         files: the start and the end of each file.
+        tensors_end: the end of the last file with tensors.
         frozen: describes the files at the beginning that have the frozen parameters.
 
     Args:
@@ -262,13 +269,20 @@ class PartImage:
         self.pieces: list[tuple[int, Piece]] = []
         self.files: dict[str, tuple[int, int]] = {}
         self.num_bytes, self.frozen, files = 0, FrozenPrefix(), files_of(part)
-        for name in sorted(files, key=lambda name: (FROZEN not in name, name)):
+        self.names: list[str] = []
+        boxes = {name: stored for name, _, stored in _layout_of(part.manifest)}
+        for name in sorted(files, key=lambda name: (FROZEN not in name, name not in boxes, name)):
             self.files[name] = self._add(files[name])
+            if name in boxes:
+                self.tensors_end = self.num_bytes
+            names = [stored.name for stored in boxes.get(name, ())]
+            self.names += [""] * (len(files[name]) - len(names)) + names
             if FROZEN in name:
                 self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
         shard = part.manifest.placement.shard
         table = encode(_ImageTable(shard, self.files, attachment, part.hashes))
         self._add([table + len(table).to_bytes(LENGTH_BYTES, "little")])
+        self.names.append("")
 
     @property
     def padded_bytes(self) -> int:
@@ -308,29 +322,30 @@ def estimate_bytes(snapshot: StateSnapshot) -> int:
 
 def read_image(data: memoryview) -> tuple[Part, bytes]:
     """Return the part in an image, and its attachment. A tensor with one box is not copied."""
-    table, (manifest, tensors) = _table_in(data), read_tensors(data)
+    length = int.from_bytes(data[-LENGTH_BYTES:], "little")
+    table: _ImageTable = decode(data[-LENGTH_BYTES - length : -LENGTH_BYTES], _ImageTable)
+    manifest = decode_manifest(bytes(data[slice(*table.files[manifest_name(table.shard)])]))
     metadata = decode(unwrap(data[slice(*table.files[metadata_name(table.shard)])]), Metadata)
+    tensors = tensors_in(data, manifest, table.files, manifest.entries)
     return Part(manifest, metadata, tensors, table.hashes), table.attachment
 
 
-def _table_in(data: memoryview) -> _ImageTable:
-    length = int.from_bytes(data[-LENGTH_BYTES:], "little")
-    table: _ImageTable = decode(data[-LENGTH_BYTES - length : -LENGTH_BYTES], _ImageTable)
-    return table
-
-
-def read_tensors(data: memoryview) -> tuple[Manifest, Tensors]:
-    """Return the manifest and the tensors of `read_image`, without a copy of the other values."""
-    table = _table_in(data)
-    manifest = decode_manifest(bytes(data[slice(*table.files[manifest_name(table.shard)])]))
-    views: dict[str, list[tuple[StoredBox, Tensor]]] = {name: [] for name in manifest.entries}
+def tensors_in(
+    data: memoryview,
+    manifest: Manifest,
+    files: Mapping[str, tuple[int, int]],
+    names: Collection[str],
+) -> Tensors:
+    """Return some tensors of an image. For `files`, see `PartImage`."""
+    views: dict[str, list[tuple[StoredBox, Tensor]]] = {name: [] for name in names}
     for name, boxes in boxes_by_file(manifest).items():
-        start = table.files[name][1] - sum(stored.num_bytes for stored in boxes)
+        start = files[name][1] - sum(stored.num_bytes for stored in boxes)
         for tensor in boxes:
-            view = view_of(data, start, dtype_of(tensor.entry.dtype), shape_of(tensor.box))
-            views[tensor.name].append((tensor, view))
+            if tensor.name in views:
+                view = view_of(data, start, dtype_of(tensor.entry.dtype), shape_of(tensor.box))
+                views[tensor.name].append((tensor, view))
             start += tensor.num_bytes
-    return manifest, {name: _local(manifest.entries[name], view) for name, view in views.items()}
+    return {name: _local(manifest.entries[name], view) for name, view in views.items()}
 
 
 def _local(entry: Entry, views: Sequence[tuple[StoredBox, Tensor]]) -> Tensor:

@@ -17,22 +17,31 @@ PIECE_BYTES = 256 << 20
 Index = tuple[int | slice, ...]
 
 
-def pin(address: int, num_bytes: int) -> None:
-    """Pin this memory for all GPUs. Raise OSError if the driver refuses. Nothing is pinned then."""
-    portable = 1
-    for start in range(0, num_bytes, PIECE_BYTES):
-        size = min(PIECE_BYTES, num_bytes - start)
-        if error := int(torch.cuda.cudart().cudaHostRegister(address + start, size, portable)):
-            with suppress(RuntimeError):  # or the next kernel of the script reports the error
-                torch.ones(1, device="cuda")
-            unpin(address, start)
-            raise OSError(f"{num_bytes} bytes cannot be pinned (CUDA error {error})")
+class PinnedMemory:
+    """A range of memory whose pieces can be pinned for all GPUs."""
 
+    def __init__(self, address: int, num_bytes: int) -> None:
+        self._address, self._num_bytes = address, num_bytes
+        self._starts: set[int] = set()  # of the pinned pieces
 
-def unpin(address: int, num_bytes: int) -> None:
-    """Undo `pin`. This waits for the device."""
-    for start in range(0, num_bytes, PIECE_BYTES):
-        torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(address + start))
+    def pin(self, first: int, end: int) -> None:
+        """Pin the pieces that have these bytes. Raise OSError if the driver refuses."""
+        portable, runtime = 1, torch.cuda.cudart()
+        for start in range(first - first % PIECE_BYTES, end, PIECE_BYTES):
+            if start in self._starts:
+                continue
+            size = min(PIECE_BYTES, self._num_bytes - start)
+            if error := int(runtime.cudaHostRegister(self._address + start, size, portable)):
+                with suppress(RuntimeError):  # or the next kernel of the script reports the error
+                    torch.ones(1, device="cuda")
+                raise OSError(f"{end - first} bytes cannot be pinned (CUDA error {error})")
+            self._starts.add(start)
+
+    def unpin(self) -> None:
+        """Undo all calls of `pin`. This waits for the device."""
+        while self._starts:
+            address = self._address + self._starts.pop()
+            torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(address))
 
 
 def within_pieces(start: int, shape: Sequence[int], item_bytes: int) -> Iterator[Index]:

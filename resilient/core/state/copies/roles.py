@@ -8,6 +8,8 @@ from msgspec.structs import astuple
 
 from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.node_memory.images import (
+    MAX_SHARDS,
+    MAX_SHARES,
     slots_of,
 )
 from resilient.core.protocol.ranks import full
@@ -23,21 +25,36 @@ class CopyTask(NamedTuple):
 
     Attributes:
         pair: the position of the shard among the shards of the node.
-        own, durable: the slots to which the rank copies; see `ShardSlots`.
+        own, durable, extra: the slots to which the rank copies; see `ShardSlots`.
         sends: the shard is sent to the next node.
+        share, num_shares: the position of the rank among the replicas that divide the copy.
     """
 
     pair: int
     own: range
     durable: range
+    extra: range
     sends: bool
+    share: int
+    num_shares: int
+
+    @property
+    def pool(self) -> tuple[int, ...]:
+        """The slots for memory checkpoints."""
+        return *self.own, *self.extra
+
+    def slots_for(self, *, is_durable: bool) -> tuple[int, ...]:
+        """Return the slots for a copy. Without shards, that for the disk is a memory checkpoint."""
+        return tuple(self.durable) if is_durable and self.durable != self.own else self.pool
 
 
 class CopyRole(NamedTuple):
     """The part that a rank plays in the memory checkpoints of a generation.
 
     Attributes:
-        tasks: by shard. Other ranks of the node copy the other shards of this rank.
+        tasks: for the shards of which this rank is the first holder on its node. It looks after
+            their slots, and publishes their checkpoints.
+        shares: for the shards of which it only copies a share.
         num_pairs: the number of shards on its node.
         used: all slots that its node uses.
         is_needed: a single fault would lose a shard without these checkpoints.
@@ -46,6 +63,7 @@ class CopyRole(NamedTuple):
     """
 
     tasks: Mapping[int, CopyTask] = {}
+    shares: Mapping[int, CopyTask] = {}
     num_pairs: int = 1
     used: frozenset[int] = frozenset()
     is_sharded: bool = False
@@ -60,13 +78,14 @@ class CopyRole(NamedTuple):
 
     @property
     def own(self) -> set[int]:
-        """The slots of the pairs of all tasks."""
-        return {slot for task in self.tasks.values() for slot in task.own}
+        """The slots for the memory checkpoints of all tasks."""
+        return {slot for task in self.tasks.values() for slot in task.pool}
 
     @property
-    def slots(self) -> dict[int, tuple[range, range]]:
-        """The pair and the durable slot of each task, by shard."""
-        return {shard: (task.own, task.durable) for shard, task in self.tasks.items()}
+    def slots(self) -> list[tuple[range, range, int]]:
+        """The slots that the rank maps, and its share of them."""
+        tasks = (*self.tasks.values(), *self.shares.values())
+        return [(task.own, task.durable, task.share) for task in tasks]
 
 
 def role_of(rank: int, places: Places, racks: Sequence[int], *, has_copies: bool) -> CopyRole:
@@ -79,11 +98,11 @@ def role_of(rank: int, places: Places, racks: Sequence[int], *, has_copies: bool
     node, _ = places[rank]
     nodes = sorted({other for other, _ in places})
     node_before = nodes[nodes.index(node) - 1]
-    copiers: dict[int, int] = {}  # the first rank of this node that has each shard
+    copiers = defaultdict[int, list[int]](list)  # the ranks of this node that have each shard
     previous: set[int] = set()
     for holder, (other, shards) in enumerate(places):
-        if other == node:
-            copiers = dict.fromkeys(shards, holder) | copiers
+        for shard in shards if other == node else ():
+            copiers[shard].append(holder)
         if other == node_before:
             previous.update(shards)
     writing_node = {
@@ -94,21 +113,25 @@ def role_of(rank: int, places: Places, racks: Sequence[int], *, has_copies: bool
     exposed = without_replica if is_sharded and has_copies else set()
     sent = exposed if len(nodes) > 1 else set()
     used: set[int] = set()
-    tasks = {}
+    tasks: dict[int, CopyTask] = {}
+    shares: dict[int, CopyTask] = {}
     for index, shard in enumerate(sorted(copiers)):
-        own, _, durable = slots_of(index)
+        own, _, durable, extra = slots_of(index)
         if not is_sharded:
             durable = own
         elif writing_node[shard] != node:
             durable = range(0)
-        used.update(own, durable)
-        if copiers[shard] == rank:
-            tasks[shard] = CopyTask(index, own, durable, shard in sent)
+        used.update(own, durable, extra)
+        ranks = copiers[shard][: MAX_SHARES if len(copiers) <= MAX_SHARDS else 1]
+        if rank in ranks:
+            share = ranks.index(rank)
+            task = CopyTask(index, own, durable, extra, shard in sent, share, len(ranks))
+            (shares if share else tasks)[shard] = task
     for index, shard in enumerate(sorted(previous)):
         if shard in sent:
             used.update(slots_of(index).received)
     flags = is_sharded, bool(exposed), not without_replica, bool(sent)
-    return CopyRole(tasks, len(copiers), frozenset(used), *flags)
+    return CopyRole(tasks, shares, len(copiers), frozenset(used), *flags)
 
 
 def _exposed_shards(places: Places, racks: Sequence[int]) -> Collection[int]:

@@ -167,7 +167,8 @@ class MemorySchedule:
         # `copy_every` limits the steps that a lost node costs, so the training waits for it.
         must_send = self._is_link_good and 0 < self._copy_every <= step - self._sent_step
         awaits_transfer = self.sending is not None and (must_send or step == self.first_step)
-        may_begin = is_wanted and of_all.status == READY and not (self.pending or awaits_transfer)
+        is_copying = of_all.copy == RUNNING
+        may_begin = is_wanted and of_all.status == READY and not (is_copying or awaits_transfer)
         has_slot = of_all.num_slots > (len(self.kept) if self._role.is_sharded else 1)
         gets_slots = may_begin and not has_slot and not self.lacks_slots
         self.lacks_slots |= gets_slots
@@ -179,7 +180,7 @@ class MemorySchedule:
             return True
 
         is_strict = step == self.first_step or (self._interval == 1 and not self._is_automatic)
-        awaits_copy = self.pending and (is_strict or (is_time and not self._is_automatic))
+        awaits_copy = is_copying and (is_strict or (is_time and not self._is_automatic))
         if awaits_transfer or awaits_copy:
             self._due = step
         elif is_wanted and (gets_slots or (self.is_preparing and (is_first or is_strict))):

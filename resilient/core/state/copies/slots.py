@@ -7,13 +7,13 @@ Large slots take seconds to reserve and to free, so a thread does this while the
 import errno
 import mmap
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from resilient.core.host_memory import address_limit_and_peak
-from resilient.core.protocol.node_memory.budget import Room, Use
+from resilient.core.protocol.node_memory.budget import COSTS, Room, Use
 from resilient.core.protocol.node_memory.images import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
@@ -55,29 +55,47 @@ class CopySlots:
         self.status = NOT_READY
         self._role = CopyRole()
         self._mapped: dict[int, MappedSlot] = {}  # once their memory is reserved
-        # The key of the next three dicts is the number of a shard.
+        # The key of the next four dicts is the number of a shard.
         self._sizes: dict[int, int] = {}  # the bytes that a slot needs
         self._refused_sizes: dict[int, int] = {}  # of the last checkpoint that was too large
         self._wished_sizes: dict[int, int] = {}  # that the ledger has from this generation
+        self._extra_sizes: dict[int, int] = {}  # for which the extra slots were reserved
         self._has_failed = False  # the kernel has refused a slot
         self._has_warned = False  # the user knows that the training waits for the disk
         self._reserving: threading.Thread | None = None
 
-    def enter(self, role: CopyRole, *, was_idle: bool) -> None:
-        """Begin a generation. While a process is idle, another one may free its mapped slots."""
-        if was_idle or list(role.slots.values()) != list(self._role.slots.values()):
-            self.unmap()
+    def enter(self, role: CopyRole) -> None:
+        """Begin a generation."""
+        self.wait_reserved()
+        self._unmap(list(self._mapped) if role.slots != self._role.slots else self.stale())
         self._role, self.status = role, NOT_READY
         self._sizes, self._wished_sizes, self._refused_sizes = dict.fromkeys(role.tasks, 0), {}, {}
+        self._extra_sizes = {}
 
     def __getitem__(self, slot: int) -> MappedSlot:
         return self._mapped[slot]
 
+    def map_for_share(self, slot: int, num_bytes: int) -> MappedSlot:
+        """Return a slot that another replica has reserved. Raise OSError if it is too small."""
+        if not self._fitting([slot], num_bytes):
+            self._unmap([slot])
+            num_clears = self._memory.num_clears(slot)
+            if (taken_bytes := self._memory.ledger.taken_bytes(slot)) < num_bytes:
+                raise OSError("the slot is too small")
+            self._mapped[slot] = MappedSlot(self._memory.map(slot, taken_bytes), num_clears)
+        return self._mapped[slot]
+
+    def stale(self) -> list[int]:
+        """Return the mapped slots that another process has freed."""
+        num_clears = self._memory.num_clears
+        mapped = list(self._mapped.items())
+        return [slot for slot, one in mapped if one.num_clears != num_clears(slot)]
+
     @property
     def can_write(self) -> bool:
-        """Whether this rank has shards to copy, and two slots for each of them."""
+        """Whether this rank has two slots for each of its tasks."""
         pairs = [self._fitting(task.own, 0) for task in self._role.tasks.values()]
-        return self.status == READY and {len(pair) for pair in pairs} == {2}
+        return self.status == READY and all(len(pair) == 2 for pair in pairs)
 
     def set_sizes(self, sizes: Mapping[int, int]) -> None:
         """Note the bytes of each shard of this rank, and ask the ledger for them."""
@@ -90,10 +108,15 @@ class CopySlots:
         if self._mapped or self.status == IMPOSSIBLE:
             self.prepare()
 
+    def usable(self, shard: int) -> set[int]:
+        """Return the slots for the memory checkpoints of a shard that are not submitted."""
+        fitting = self._fitting(self._role.tasks[shard].pool, self._sizes[shard])
+        return fitting - self._memory.submitted().keys()
+
     def find(self, shard: int, num_bytes: int, *, is_durable: bool) -> set[int]:
         """Return the slots that could take a copy. If there is none, the next ones are larger."""
         task = self._role.tasks[shard]
-        slots = task.durable if is_durable else task.own
+        slots = task.slots_for(is_durable=is_durable)
         if is_durable and not self._fitting(slots, num_bytes):
             self._reserve_durable(task, num_bytes)
         if not (found := self._fitting(slots, num_bytes)):
@@ -140,14 +163,33 @@ class CopySlots:
             self._lacks_addresses(task.own, size) for task, size in small.items()
         ):
             self.status = IMPOSSIBLE  # for now
-        elif sum(small.values()) < _SMALL_BYTES:
-            self._reserve_pairs(small)
-        else:  # this takes about 1 s for each GiB
+        else:
             self.status = NOT_READY
-            # A daemon thread that is still in torch when Python exits would abort the process.
-            self._reserving = start_thread(
-                "resilient-reserve", self._reserve_pairs, small, daemon=False
-            )
+            self._run(self._reserve_pairs, small)
+
+    def prepare_extra(self) -> None:
+        """Begin to reserve the extra slots, if the budget allows this."""
+        role, ledger = self._role, self._memory.ledger
+        tasks = ((task, self._sizes[shard], shard) for shard, task in role.tasks.items())
+        sizes = {
+            task.extra[: 1 + role.is_sharded]: num_bytes
+            for task, num_bytes, shard in tasks
+            if num_bytes > self._extra_sizes.get(shard, 0)
+        }
+        if not sizes or self.status != READY or self.is_reserving():
+            return
+        for slots, num_bytes in sizes.items():
+            ledger.wish(Use.EXTRA, slots, num_bytes + _SPARE_BYTES)
+        if Use.EXTRA not in ledger.refused():
+            self._extra_sizes = {shard: size + _SPARE_BYTES for shard, size in self._sizes.items()}
+            self._run(lambda: [self._reserve(slots, size) for slots, size in sizes.items()])
+
+    def _run(self, work: Callable[..., object], *args: object) -> None:
+        """Reserve or free slots. This takes about 1 s for each GiB, so large ones get a thread."""
+        if sum(self._sizes.values()) < _SMALL_BYTES:
+            work(*args)
+        else:  # a daemon thread that is still in torch when Python exits would abort the process
+            self._reserving = start_thread("resilient-slots", work, *args, daemon=False)
 
     def _lacks_addresses(self, slots: range, num_bytes: int) -> bool:
         """Return whether `ulimit -v` leaves no room to map these slots, and one for a restore."""
@@ -161,11 +203,10 @@ class CopySlots:
     def is_reserving(self) -> bool:
         return self._reserving is not None and self._reserving.is_alive()
 
-    def _fitting(self, slots: range, num_bytes: int) -> set[int]:
-        """Return the slots in this range that are mapped and large enough, and not freed."""
-        mapped = self._mapped
-        found = (slot for slot in slots if slot in mapped and self._memory.ledger.taken_bytes(slot))
-        return {slot for slot in found if mapped[slot].flat.numel() >= num_bytes}
+    def _fitting(self, slots: Sequence[int], num_bytes: int) -> set[int]:
+        """Return those of these slots that are mapped and large enough, and not freed."""
+        found = (self._mapped.keys() & slots).difference(self.stale())
+        return {slot for slot in found if self._mapped[slot].flat.numel() >= num_bytes}
 
     def _reserve_pairs(self, sizes: Mapping[CopyTask, int]) -> None:
         role, problem = self._role, ""
@@ -178,11 +219,7 @@ class CopySlots:
                 self._reserve(task.durable, num_bytes)
         self._has_failed, self.status = bool(problem), IMPOSSIBLE if problem else READY
         if problem:
-            fault = "a shard is lost" if role.is_needed else "all ranks die"
-            self._note(
-                f"memory checkpoints are off, because {problem}. If {fault}, the job can only "
-                "continue from a checkpoint on disk"
-            )
+            self._note(f"memory checkpoints are off, because {problem}. {COSTS[Use.OWN]}")
 
     def _reserve_durable(self, task: CopyTask, num_bytes: int) -> None:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `prepare`."""
@@ -207,7 +244,10 @@ class CopySlots:
         try:
             self._unmap(slots)
             for slot in slots:
-                self._mapped[slot] = MappedSlot(self._memory.reserve(slot, num_bytes))
+                data = self._memory.reserve(slot, num_bytes)
+                mapped = MappedSlot(data, self._memory.num_clears(slot))
+                mapped.prepare()
+                self._mapped[slot] = mapped
         except (OSError, MemoryError, RuntimeError) as error:
             if isinstance(error, OSError) and error.errno == errno.EFBIG:
                 return f"a copy has {num_bytes >> 20} MiB, which is more than `ulimit -f` allows"
@@ -217,10 +257,11 @@ class CopySlots:
     def give_up_surplus(self) -> None:
         """Free the slots for which the node has no room any more."""
         memory, role = self._memory, self._role
+        self._unmap(self.stale())  # the kernel cannot free pages that a GPU has pinned
         surplus = memory.ledger.surplus()
         if own := surplus & role.own.union(*(task.durable for task in role.tasks.values())):
             self._give_up(own)
-            if not own.isdisjoint(role.own):
+            if any(own.intersection(task.own) for task in role.tasks.values()):
                 self.status = IMPOSSIBLE
         if role.leads and surplus:
             for slot in filter(is_received, surplus):
@@ -229,7 +270,7 @@ class CopySlots:
             memory.ledger.forget_except(role.used)
 
     def _give_up(self, slots: set[int]) -> None:
-        """Free these slots. Large ones take seconds, in which the training goes on."""
+        """Free these slots."""
 
         def free() -> None:
             while mapped:
@@ -240,10 +281,7 @@ class CopySlots:
         for slot in slots - self._memory.submitted().keys():
             self._memory.erase(slot)
         mapped = [self._mapped.pop(slot) for slot in self._mapped.keys() & slots]
-        if sum(self._sizes.values()) < _SMALL_BYTES:
-            free()
-        else:
-            self._reserving = start_thread("resilient-free", free, daemon=False)
+        self._run(free)
 
     def wait_reserved(self) -> None:
         if thread := self._reserving:
@@ -261,28 +299,47 @@ class CopySlots:
 
 
 class MappedSlot:
-    """A slot to which this process can write, and also its GPU if it uses one."""
+    """A slot to which this process can write, and also its GPU if it uses one.
 
-    def __init__(self, data: mmap.mmap) -> None:
-        self.data = data
-        self.flat = flat = torch.frombuffer(data, dtype=torch.uint8)
-        self._is_pinned = torch.cuda.is_initialized()
+    Attributes:
+        num_clears: the value of `NodeMemory.num_clears` for which the mapping is valid.
+    """
+
+    def __init__(self, data: mmap.mmap, num_clears: int) -> None:
+        self.data, self.num_clears = data, num_clears
+        self.flat = torch.frombuffer(data, dtype=torch.uint8)
+        self._pinned = pinning.PinnedMemory(self.flat.data_ptr(), self.flat.numel())
+        self._is_prepared = False
         self._forms: list[tuple[int, torch.dtype, torch.Size]] = []
         self._places: list[tuple[Tensor, int, pinning.Index]] = []  # and the tensor, and its part
-        if self._is_pinned:
-            pinning.pin(flat.data_ptr(), flat.numel())
-        else:
-            flat[::4096].max()  # so that the first copy does not wait for the page table
+
+    def prepare(self) -> None:
+        """Do for the whole slot what would delay the first copy. Raise OSError if this fails."""
+        if not torch.cuda.is_initialized():
+            self.flat[::4096].max()  # this fills the page table
+            return
+        try:
+            self._pinned.pin(0, self.flat.numel())
+            self._is_prepared = True
+        except OSError:
+            self.close()
+            raise
 
     def pairs(self, pieces: Iterable[tuple[int, Piece]]) -> list[tuple[Tensor, Tensor]]:
         """Return (place, source) for the tensors among these pieces of an image.
 
         A tensor has several places if it lies on a border of the pinned memory. The places are
         cached, because creating them delays the training.
+
+        Raises:
+            OSError: the memory cannot be pinned. Without `prepare`, only the needed part is.
         """
         tensors = [(start, piece) for start, piece in pieces if not isinstance(piece, bytes)]
         forms = [(start, tensor.dtype, tensor.shape) for start, tensor in tensors]
         if forms != self._forms:
+            for start, tensor in () if self._is_prepared else tensors:
+                if tensor.is_cuda:
+                    self._pinned.pin(start, start + tensor.nbytes)
             self._forms, self._places = forms, []
             for number, (start, dtype, shape) in enumerate(forms):
                 view = view_of(self.data, start, dtype, shape)
@@ -295,5 +352,4 @@ class MappedSlot:
 
     def close(self) -> None:
         """Unregister the pinned memory, because the next mapping may get the same addresses."""
-        if self._is_pinned:
-            pinning.unpin(self.flat.data_ptr(), self.flat.numel())
+        self._pinned.unpin()

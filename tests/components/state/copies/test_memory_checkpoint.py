@@ -21,11 +21,12 @@ from resilient.core.protocol.node_memory import ledger
 from resilient.core.protocol.node_memory.budget import Room, Use
 from resilient.core.protocol.node_memory.images import NodeMemory, is_received
 from resilient.core.protocol.setbacks import Setbacks
-from resilient.core.state.copies import memory_checkpoint
+from resilient.core.state.copies import copier, memory_checkpoint
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.roles import role_of
 from resilient.core.state.copies.schedule import AUTOMATIC, Readiness
 from resilient.core.state.encoding import encode
+from resilient.core.state.watch import WriteWatch
 from resilient_run.core.helpers import peer_checkpoint
 from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
@@ -218,13 +219,15 @@ def agree(ranks: list[MemoryCheckpoints], step: int) -> bool:
 
 @pytest.mark.parametrize("nodes", [(0, 0, 1, 1), (0, 1, 0, 1)])
 @pytest.mark.parametrize("shards", [(0, 0, 0, 0), (0, 1, 0, 1)])
-def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
+def test_one_rank_of_each_node_looks_after_the_slots_of_a_shard(nodes, shards):
     places = list(zip(nodes, shards, strict=True))
     ranks = ranks_at(places)
     for step in (4, 8):
         assert all(rank.is_due(step) for rank in ranks)
         assert agree(ranks, step) == (step == 8)
-    assert [its.can_write for its in ranks] == [places.index(p) == r for r, p in enumerate(places)]
+    firsts = [places.index(place) == rank for rank, place in enumerate(places)]
+    assert [bool(rank._role.tasks) for rank in ranks] == firsts
+    assert all(rank.can_write for rank in ranks)
     assert len({rank.schedule._due for rank in ranks}) == 1
 
 
@@ -240,6 +243,152 @@ def test_each_component_is_copied_once_on_a_node_and_sent_only_without_a_replica
     sends = [{shard: task.sends for shard, task in role.tasks.items()} for role in roles]
     assert sends == [{0: True, 4: False}, {1: True}, {2: True, 4: False}, {3: True}]
     assert [bool(roles[rank].tasks[4].durable) for rank in (0, 2)] == [True, False]
+
+
+def test_checkpoints_go_on_while_an_older_one_is_written_to_disk():
+    checkpoints = ready(NodeMemory.create())
+    begin(checkpoints, 1, request=b"a request")
+    for step in 2, 3, 4:
+        assert agree([checkpoints], step) or (
+            checkpoints.is_due(step) and agree([checkpoints], step)
+        )
+        assert begin(checkpoints, step)
+    assert checkpoints.steps() == [4, 3, 1] and checkpoints.has_submitted_slot()
+
+
+class OnDevice(torch.Tensor):
+    """Stands for a tensor on a device, whose copy the test makes."""
+
+    is_cpu = False
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_a_torn_copy_of_a_device_is_no_checkpoint(monkeypatch, capsys, is_torn):
+    """The script changes a tensor during the copy, and puts it back. The generation then ends."""
+    may_end = threading.Event()
+
+    class LateCopy(copier.ToHost):
+        def start(self, pairs) -> None:
+            self.pairs = pairs
+
+        def wait(self) -> None:
+            may_end.wait()
+            state["a"][77] += int(is_torn)
+            for copy, source in self.pairs:
+                copy.copy_(source)
+            state["a"][77] -= int(is_torn)
+
+    monkeypatch.setattr(copier, "ToHost", LateCopy)
+    checkpoints, other = ranks = ranks_at([(0, 0), (1, 0)])
+    assert not agree(ranks, 1) and agree(ranks, 1)
+    part = part_of(1, state := state_of(1))
+    watch = WriteWatch(part.tensors)
+    part = part._replace(tensors={k: its.as_subclass(OnDevice) for k, its in part.tensors.items()})
+    assert checkpoints.begin(StateCopy(1, "memory"), part, b"a request", watch=watch)
+    checkpoints.confirm()
+    assert not checkpoints.steps() and not agree(ranks, 2), "no copy begins before this one ends"
+    may_end.set()
+    checkpoints.stop()
+    assert checkpoints.steps() == [1] * checkpoints.has_submitted_slot() == [1] * (not is_torn)
+    assert ("changed a between" in capsys.readouterr().out) == is_torn
+    agree(ranks, 3)
+    assert other.must_wait == is_torn
+
+
+# ---------------------------------------------------------------- replicas on one node
+
+
+class Replicas:
+    """Three replicas on one node, which have the checkpoints of the steps 1 and 2."""
+
+    def __init__(self) -> None:
+        self.ranks = ranks_at([(0, 0)] * 3)
+        self.first, self.memory = self.ranks[0], self.ranks[0].memory
+        assert not agree(self.ranks, 1)
+        for step in 1, 2:
+            self.checkpoint(step)
+
+    def begin(self, step: int, rank: int, request: bytes | None = None, **more) -> None:
+        """Each tensor says which rank has copied it."""
+        state = {name: torch.full((1000,), 10.0 * step + rank) for name in "abc"} | more
+        part = part_of(step, state)
+        part = part._replace(metadata=replace(part.metadata, record=b"r" * 100 * rank))
+        assert self.ranks[rank].begin(StateCopy(step, "memory"), part, None if rank else request)
+
+    def checkpoint(self, step: int, ranks=(0, 1, 2), request: bytes | None = None) -> None:
+        for rank in self.ranks:
+            rank.note_cost(0)
+        assert agree(self.ranks, step)
+        for rank in ranks:
+            self.begin(step, rank, request)
+        for rank in ranks:
+            self.ranks[rank].confirm()
+
+    def values(self, step: int) -> list[float]:
+        tensors = copied(self.first, step)
+        return [value for name in "abc" for value in tensors[name].unique().tolist()]
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0)])
+def test_each_replica_copies_a_share(order):
+    replicas = Replicas()
+    replicas.checkpoint(3, order, b"a request")
+    assert replicas.first.steps() == [3, 2] and replicas.first.has_submitted_slot()
+    assert replicas.values(3) == [30, 31, 32] and replicas.values(2) == [20, 21, 22]
+
+
+@pytest.mark.parametrize("living", [(0,), (1,), (0, 1), (0, 2), (1, 2)])
+def test_a_copy_that_lacks_a_share_is_neither_a_checkpoint_nor_written_to_disk(living):
+    replicas = Replicas()
+    replicas.checkpoint(3, living, b"a request")
+    assert replicas.first.steps() == [2] and not replicas.memory.submitted()
+    assert replicas.values(2) == [20, 21, 22]
+    replicas.checkpoint(4)
+    assert replicas.first.steps() == [4, 2] and not replicas.memory.submitted()
+
+
+def test_shares_are_taken_again_after_a_section():
+    replicas = Replicas()
+    assert agree(replicas.ranks, 3)
+    for value in 1.0, 2.0:
+        for number, rank in enumerate(replicas.ranks):
+            rank.discard()
+            replicas.begin(3, number, c=torch.full((1000,), value))
+        assert replicas.first.steps() == [2]
+    replicas.first.confirm()
+    assert replicas.values(3) == [30, 31, 2]
+
+
+def test_the_first_replica_copies_alone_if_the_others_have_other_tensors(capsys):
+    replicas = Replicas()
+    assert agree(replicas.ranks, 3)
+    for number, rank in enumerate(replicas.ranks):
+        replicas.begin(3, number, b"a request", **{"de"[number > 0]: torch.ones(16)})
+        rank.confirm()
+    assert replicas.first.steps() == [2]
+    replicas.checkpoint(4)
+    assert replicas.values(4) == [40] * 3
+    assert "checkpoint of step 3 was not written" in capsys.readouterr().out
+
+
+def test_a_copy_on_which_the_ranks_have_not_agreed_has_no_shares():
+    replicas = Replicas()
+    for number, rank in enumerate(replicas.ranks):
+        replicas.begin(3, number, b"a request")
+        rank.confirm()
+    assert replicas.values(3) == [30] * 3 and replicas.first.has_submitted_slot()
+
+
+def test_the_replicas_unmap_the_slots_that_the_first_one_frees(budget):
+    replicas = Replicas()
+    for rank in replicas.ranks:
+        rank.keep_budget(3)
+    budget.mib = budget.first_mib = 0
+    replicas.memory.ledger.refused()
+    wait_until(lambda: not any(rank._slots._mapped for rank in replicas.ranks), "all are unmapped")
+    for rank in replicas.ranks:
+        rank.stop()
+    assert used_mib(replicas.memory) == 0
 
 
 # ---------------------------------------------------------------- shards on several nodes
@@ -317,16 +466,33 @@ class Ring:
 
 
 @pytest.mark.parametrize("copy_every", [AUTOMATIC, 2])
-def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
-    ring = Ring([0, 1, 1, 2], copy_every)
+def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(budget, copy_every):
+    budget.mib = budget.first_mib = 4 * PAIR_MIB  # the extra slots do not fit
+    ring = Ring([0, 0, 1, 1], copy_every)
     assert not ring.step(0) and ring.ranks[0].is_due(0), "the first checkpoint is waited for"
-    ring.send(0, 1, 2)
-    assert ring.step(2)
     ring.send(0, 1)
+    assert ring.step(2)
+    ring.send(0)
     assert not ring.step(4) and not ring.step(4) and ring.safe_step() == 0
     assert ring.ranks[0].is_due(4) == (copy_every == 2), "only copy_every makes the training wait"
-    ring.send(2)
+    ring.send(1)
     assert ring.step(5) and ring.safe_step() == 2
+
+
+def test_local_checkpoints_do_not_wait_for_a_transfer_if_memory_allows():
+    ring = Ring([0, 1])
+    ring.send(0, 1)
+    assert ring.step(2)
+    ring.send(0)
+    assert not ring.step(4) and ring.ranks[0].is_due(4), "this agreement finds further slots"
+    for step in 4, 6, 8:
+        assert ring.step(step) and ring.safe_step() == 0
+        assert all({step, step - 2} <= set(rank.steps()) for rank in ring.ranks)
+    assert [image.step for image in ring.memories[1].unsent()] == [2]
+    ring.send(1)
+    assert ring.step(10) and ring.safe_step() == 2
+    ring.send(0, 1)
+    assert ring.step(12) and ring.safe_step() == 10
 
 
 def test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one(monkeypatch):
