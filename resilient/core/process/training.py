@@ -73,11 +73,9 @@ def new_state(page: Page, training: TrainingSpec, client: AgentClient | None = N
                 memory, every, say, client.is_aborting, is_durable=settings.is_durable
             )
         except OSError as error:  # a security policy may hide the files of the agent
-            if training.parallel is not None and training.parallel.copy_every != 0:
-                warn(
-                    "no node memory",
-                    f"shards are not copied, because the node's memory cannot be opened: {error}",
-                )
+            if every:
+                problem = f"the memory of the node cannot be opened: {error}"
+                warn("no node memory", f"memory checkpoints are off, because {problem}")
     return Protected(
         page,
         note=say,

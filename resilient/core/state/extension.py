@@ -16,7 +16,6 @@ from resilient.core.protocol.model import ResumePoint, StateCopy
 from resilient.core.state.manifest import Placement
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.parts import Part
-from resilient.core.state.snapshot import Tensors
 
 
 class StateSource(Protocol):
@@ -56,8 +55,8 @@ class StoredCheckpoints(Protocol):
 class CopyCheck(Protocol):
     """A scan that must find nothing before a copy counts as a checkpoint. It runs in any thread."""
 
-    def read_host(self, copies: Tensors | None = None) -> None:
-        """Read these copies of the tensors on the CPU, whose originals may have changed since."""
+    def read_host(self) -> None:
+        """Read the tensors on the CPU, which may change afterwards."""
 
     def objection(self) -> object:
         """Wait for the scan. Return None, or a reason whose `str` the user can read."""

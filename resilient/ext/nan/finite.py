@@ -43,14 +43,12 @@ class Scan:
                 self._to_host.start([(copy, found)])
                 self._extremes.append((list(tensors), copy))
 
-    def read_host(self, copies: Mapping[str, Tensor] | None = None) -> None:
-        """Read the tensors on the CPU, or else these copies of them, and release them."""
+    def read_host(self) -> None:
+        """Read the tensors on the CPU, and release them."""
         sources, self._on_host = self._on_host, {}
         for names in batched(sources, _TENSORS_AT_ONCE, strict=False):
-            found = {k: sources[k] if copies is None else _numbers_in(copies[k]) for k in names}
-            if tensors := {name: numbers for name, numbers in found.items() if numbers is not None}:
-                with unobserved():
-                    self._extremes.append((list(tensors), _extremes_of(tensors)))
+            with unobserved():
+                self._extremes.append((list(names), _extremes_of({k: sources[k] for k in names})))
 
     def grades(self) -> dict[str, int]:
         """Return the grades of the tensors that are not finite, in the order of the tensors."""

@@ -51,10 +51,14 @@ class Copier:
         for copy in self.to(slots):
             copy.join()
 
-    def discard(self, slots: Collection[int] | None = None) -> None:
-        """Wait for the copies to these slots or to all slots, and drop the unconfirmed ones."""
+    def discard(self, slots: Collection[int] | None = None, *, but: int = -1) -> None:
+        """Wait for the copies to these slots or to all slots, and drop the unconfirmed ones.
+
+        Args:
+            but: leave the copies of this step alone.
+        """
         for slot, copy in list(self._copies.items()):
-            if slots is None or slot in slots:
+            if copy.step != but and (slots is None or slot in slots):
                 copy.join()
                 if not copy.is_confirmed:
                     del self._copies[slot]
@@ -85,6 +89,7 @@ class Copy:
     """A copy of the state. A thread waits for it if a device takes part.
 
     Attributes:
+        step: that of the state.
         is_confirmed: `confirm` has been called.
         is_torn: the script has written to a tensor while it was copied.
 
@@ -97,11 +102,13 @@ class Copy:
 
     def __init__(
         self,
+        step: int,
         pairs: Sequence[tuple[Tensor, Tensor]],
         read_back: ReadBack | None,
         checks: Sequence[CopyCheck],
         done: Callable[[str], None],
     ) -> None:
+        self.step = step
         self.is_confirmed = self.is_torn = False
         self._done, self._lock = done, threading.Lock()
         self._problem: str | None = None  # None until the copy has ended

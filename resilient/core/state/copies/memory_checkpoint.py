@@ -17,6 +17,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import wraps
 from typing import Concatenate, NamedTuple
 
@@ -86,6 +87,27 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     return SlotContent(part, *decode(attachment, tuple[bytes | None, int]))
 
 
+@dataclass
+class _Round:
+    """What a rank knows about the newest checkpoint on which the ranks have agreed.
+
+    Attributes:
+        divided: the slot of each shard whose copy has shares.
+        copies: those of this rank, by shard.
+        is_confirmed: the rank has called `confirm`.
+        has_met: the ranks have agreed again since, so each one has begun its copies.
+        is_published, is_submitted: the share of a first replica was good, and was for the disk.
+    """
+
+    step: int
+    divided: dict[int, int] = field(default_factory=dict)
+    copies: dict[int, Copy] = field(default_factory=dict)
+    is_confirmed: bool = False
+    has_met: bool = False
+    is_published: bool = False
+    is_submitted: bool = False
+
+
 def _copy(
     share: Share,
     part: Part,
@@ -102,7 +124,7 @@ def _copy(
     names = [name for name in share.names if watch and name in watch]
     names = [name for name in names if not part.tensors[name].is_cpu]
     read_back = ReadBack(watch, names, part, image, slot.data) if watch and names else None
-    return Copy(slot.pairs(share.pieces), read_back, checks, done)
+    return Copy(part.manifest.step, slot.pairs(share.pieces), read_back, checks, done)
 
 
 def _locked[**P, R](
@@ -150,11 +172,8 @@ class MemoryCheckpoints:
         self._role = CopyRole()
         self._racks: Sequence[int] = ()  # of each rank
         self._cost_s = 0.0
-        self._last: dict[int, Copy] = {}  # of the last agreement, by shard
-        self._divided: dict[int, int] = {}  # the slot of each of these copies that has shares
-        self._published_share: tuple[int, bool] | None = None  # its step, and if it is for the disk
+        self._round = _Round(-1, is_confirmed=True)
         self._may_divide = True  # False after the share of another replica has failed
-        self._unconfirmed_step: int | None = None  # from an agreement until `confirm`
         self._lock = threading.RLock()
         self._watch: tuple[threading.Thread, threading.Event] | None = None  # and its end
 
@@ -184,8 +203,7 @@ class MemoryCheckpoints:
         self.discard()
         role = self._role = role_of(rank, places, racks, has_copies=copy_every != 0)
         self._racks = racks or [node for node, _ in places]
-        self._cost_s, self._last, self._unconfirmed_step = 0.0, {}, None
-        self._divided, self._published_share, self._may_divide = {}, None, True
+        self._cost_s, self._round, self._may_divide = 0.0, _Round(-1, is_confirmed=True), True
         self._slots.enter(role)
         self.schedule = MemorySchedule(
             role,
@@ -234,7 +252,7 @@ class MemoryCheckpoints:
     @property
     def shards(self) -> list[int]:
         """The shards of which this rank copies all or a share, for its node."""
-        return [*self._role.tasks, *self._role.shares]
+        return list(self._role.all_tasks)
 
     @property
     def is_on(self) -> bool:
@@ -248,17 +266,11 @@ class MemoryCheckpoints:
 
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
-        return self.schedule.is_due(step) and step != self._unconfirmed_step
+        return self.schedule.is_due(step) and not self._is_open(step)
 
-    @property
-    def has_checkpoint(self) -> bool:
-        """Whether this node has a complete checkpoint, and the ranks go on making them."""
-        return self.is_on and bool(self.steps())
-
-    @property
-    def is_given_up(self) -> bool:
-        """Whether this node has freed its checkpoints. The other nodes may not know this yet."""
-        return self.memory.ledger.is_short and not self.steps()
+    def _is_open(self, step: int) -> bool:
+        """Return whether the ranks have agreed on a checkpoint of this step, without `confirm`."""
+        return step == self._round.step and not self._round.is_confirmed
 
     def note_cost(self, seconds: float) -> None:
         """Note the time that the training thread has spent on the last checkpoint."""
@@ -275,17 +287,15 @@ class MemoryCheckpoints:
         if step >= self.schedule.first_step + WARM_UP_STEPS:
             self.memory.ledger.note_training()
         self._slots.prepare_again()
-        cost_s = self._cost_s + sum(copy.waited_s for copy in self._last.values())
-        progress, role = self._copy_progress(), self._role
-        if progress == FAILED and self._published_share is not None:
-            self._may_divide, (step_of_share, is_durable) = False, self._published_share
-            self._published_share = None
-            if is_durable:
-                self._note(f"checkpoint of step {step_of_share} was not written: it lacks a share")
+        cost_s = self._cost_s + sum(copy.waited_s for copy in self._round.copies.values())
+        progress, role = self._copy_progress(step), self._role
         usable = {shard: self._slots.usable(shard) for shard in role.tasks}
-        for shard, task in (*role.tasks.items(), *role.shares.items()):
+        for shard, task in role.all_tasks.items():
             if task.num_shares > 1:
-                slots = usable.get(shard, task.pool) if self._may_divide else ()
+                # A copy that has already begun for the disk also becomes the memory checkpoint.
+                has_begun = any(copy.step == step for copy in self.copier.to(task.pool))
+                may_divide = self._may_divide and (task.share or not has_begun)
+                slots = usable.get(shard, task.pool) if may_divide else ()
                 propose(self.memory, task, sizes[shard], slots)
         if not role.is_sharded:  # the newest checkpoint may be on its way to the disk
             usable = {s: usable[s] | self._kept_slots(task) for s, task in role.tasks.items()}
@@ -293,7 +303,7 @@ class MemoryCheckpoints:
             self._slots.status,
             num_slots=min(map(len, usable.values()), default=SLOTS_PER_SHARD),
             copy=progress,
-            transfer=self._transfer_progress(),
+            transfer=self._transfer_progress(progress),
             step_us=math.ceil(1e6 * self.schedule.time_of_step_s(step, time.monotonic(), cost_s)),
             cost_us=math.ceil(1e6 * cost_s),
             must_wait=self.must_wait,
@@ -321,26 +331,36 @@ class MemoryCheckpoints:
             found[shard] = next((image for image in images if image.turn == turn), None)
         return found
 
-    def _copy_progress(self) -> int:
-        """Return the progress of this rank's copies for the last checkpoint."""
-        if any(copy.is_running for copy in self._last.values()) or self._awaits_shares():
+    def _copy_progress(self, step: int) -> int:
+        """Return the progress of this rank's copies, except for one of this step for the disk."""
+        turn, last = self.schedule.pending, self._round
+        older = [copy for copy in self.copier.to(self._role.own) if copy.step != step]
+        if any(copy.is_running for copy in (*older, *last.copies.values())):
             return RUNNING
-        turn = self.schedule.pending
-        return DONE if turn is None or all(self._images_of(turn).values()) else FAILED
+        if turn is None or all(self._images_of(turn).values()):
+            return DONE
+        if self._awaits_shares() or (last.is_published and not last.has_met):
+            return RUNNING
+        if last.is_published:
+            self._may_divide = False
+        if last.is_submitted:
+            self._note(f"checkpoint of step {last.step} was not written: a replica has failed")
+            last.is_submitted = False
+        return FAILED
 
     def _awaits_shares(self) -> bool:
         """Return whether a replica is still writing its share of the last checkpoint."""
-        return any(WRITING in self.memory.marks(slot) for slot in self._divided.values())
+        return any(WRITING in self.memory.marks(slot) for slot in self._round.divided.values())
 
     def _wait_for_shares(self) -> None:
         while self._awaits_shares() and not self.is_aborted():
             time.sleep(_POLL_S)
 
-    def _transfer_progress(self) -> int:
+    def _transfer_progress(self, of_copy: int) -> int:
         """Return the progress of this rank's shards on their way to the next node."""
         if (turn := self.schedule.sending) is None:
             return DONE
-        if turn == self.schedule.pending and self._copy_progress() == RUNNING:
+        if turn == self.schedule.pending and of_copy == RUNNING:
             return RUNNING
         memory, tasks = self.memory, self._role.tasks
         images = self._images_of(turn)
@@ -354,7 +374,8 @@ class MemoryCheckpoints:
     def is_sending(self) -> bool:
         """Wait for the copy of this rank, and return whether one is on its way to the next node."""
         self.copier.join()
-        return self._transfer_progress() == RUNNING
+        self._wait_for_shares()
+        return self._transfer_progress(DONE) == RUNNING
 
     @_locked
     def agree(self, step: int, of_all: Readiness, *, is_extra: bool = False) -> bool:
@@ -376,14 +397,17 @@ class MemoryCheckpoints:
             self.memory.set_interval(schedule.choice or CopyInterval(0, 0.0, 0.0, 0.0))
             if schedule.kept and min(schedule.kept)[0] == schedule.generation and schedule.whole:
                 self.memory.free_except(role.used)  # the slots of another mesh
+        self._round.has_met = True
         if begins:
-            self.discard()
-            self._last, self._divided, self._unconfirmed_step = {}, {}, step
-            self._published_share = None
-            for shard, task in (*role.tasks.items(), *role.shares.items()):
+            self.copier.discard(role.own, but=step)
+            self._round = _Round(step)
+            for shard, task in role.all_tasks.items():
                 slots = proposed_slots(self.memory, task) if task.num_shares > 1 else set()
                 if slots and (free := slots - self._kept_slots(task)):
-                    self._divided[shard] = min(free)
+                    self._round.divided[shard] = min(free)
+                for copy in self.copier.to(task.pool):
+                    if copy.step == step:
+                        self._round.copies[shard] = copy
         elif schedule.lacks_slots and (role.is_sharded or self.memory.submitted()):
             self._slots.prepare_extra()
         return begins
@@ -471,7 +495,8 @@ class MemoryCheckpoints:
             part: the shard.
             watch: has the checksums of the tensors at this moment. A tensor on a device that it
                 lacks must not change before `wait_for_copies`.
-            request: see `SlotContent`. Do not pass a request while `has_submitted_slot`.
+            request: see `SlotContent`. Such a copy needs no agreement, and may precede it. Do not
+                pass a request while `has_submitted_slot`.
             is_kept: False: the copy only goes to disk, and does not become a memory checkpoint.
             checks: must find nothing before the copy counts as complete.
 
@@ -479,11 +504,12 @@ class MemoryCheckpoints:
             False if there is no memory for the state.
         """
         shard, memory, is_durable = label.shard, self.memory, request is not None
-        task = self._role.tasks.get(shard) or self._role.shares[shard]
+        task = self._role.all_tasks[shard]
         slots = task.slots_for(is_durable=is_durable)
         # Only the copy on which the ranks have agreed is divided. The first replica makes others.
-        is_agreed = label.step == self._unconfirmed_step and slots == task.pool
-        common_slot = self._divided.get(shard) if is_agreed else None
+        last = self._round
+        is_agreed = self._is_open(label.step) and slots == task.pool
+        common_slot = last.divided.get(shard) if is_agreed else None
         if task.share:
             if common_slot is not None:
                 self._begin_share(task, common_slot, label, part, watch)
@@ -523,13 +549,13 @@ class MemoryCheckpoints:
                 if is_kept:
                     memory.publish(checkpoint)
                 if num_shares > 1:
-                    self._published_share = label.step, is_durable
+                    last.is_published, last.is_submitted = True, is_durable
             elif is_durable:
                 self._note(f"checkpoint of step {label.step} was not written: {problem}")
 
         self.copier.add(slot, copy := _copy(share, part, image, mapped, watch, checks, publish))
-        if slots == task.pool:
-            self._last[shard] = copy
+        if is_agreed:
+            last.copies[shard] = copy
         return True
 
     def _begin_share(
@@ -553,7 +579,7 @@ class MemoryCheckpoints:
             return
         copy.confirm()  # nothing counts before the first replica has confirmed its share
         self.copier.add(slot, copy)
-        self._last[label.shard] = copy
+        self._round.copies[label.shard] = copy
 
     @_locked
     def confirm(self) -> None:
@@ -562,7 +588,7 @@ class MemoryCheckpoints:
         A complete copy is published before this returns, and any other one when it is complete,
         even if the generation is aborted.
         """
-        self._unconfirmed_step = None
+        self._round.is_confirmed = True
         for copy in self.copier.to():
             copy.confirm()
 

@@ -72,6 +72,10 @@ class CopyRole(NamedTuple):
     has_peers: bool = False
 
     @property
+    def all_tasks(self) -> dict[int, CopyTask]:
+        return {**self.tasks, **self.shares}
+
+    @property
     def leads(self) -> bool:
         """Whether the rank does the work that its node needs only once."""
         return any(task.pair == 0 for task in self.tasks.values())
@@ -84,8 +88,7 @@ class CopyRole(NamedTuple):
     @property
     def slots(self) -> list[tuple[range, range, int]]:
         """The slots that the rank maps, and its share of them."""
-        tasks = (*self.tasks.values(), *self.shares.values())
-        return [(task.own, task.durable, task.share) for task in tasks]
+        return [(task.own, task.durable, task.share) for task in self.all_tasks.values()]
 
 
 def role_of(rank: int, places: Places, racks: Sequence[int], *, has_copies: bool) -> CopyRole:

@@ -116,7 +116,7 @@ class MemorySchedule:
         self._due = min(self._next, step + 1) if every else sys.maxsize  # the next agreement
         self._measured = step, now_s  # the last checkpoint, or the beginning of the generation
         self._last_cost_s = 0.0
-        self._sent_step = step
+        self._sent_step, self._extra_step = step, -1
         self._has_agreed = self._has_checkpoint = self._lacks_memory = False
         self._is_link_good = True  # the last transfer has arrived
 
@@ -152,6 +152,7 @@ class MemorySchedule:
     def agree(self, step: int, of_all: Readiness, now_s: float, *, is_extra: bool = False) -> bool:
         """Return whether a checkpoint begins now, and plan the next agreement."""
         is_first, self._has_agreed = not self._has_agreed, True
+        is_extra, self._extra_step = is_extra or step == self._extra_step, -1
         self._conclude(of_all)
         self.step_s = of_all.step_us / 1e6 or self.step_s
         self.is_preparing = of_all.status == NOT_READY
@@ -184,7 +185,8 @@ class MemorySchedule:
         if awaits_transfer or awaits_copy:
             self._due = step
         elif is_wanted and (gets_slots or (self.is_preparing and (is_first or is_strict))):
-            self._due = step  # small slots are ready at once
+            # Small slots are ready at once, so the next agreement may succeed.
+            self._due, self._extra_step = step, step if is_extra else -1
         elif is_wanted or not self._has_checkpoint:
             num_waited = step - self._measured[0] if self._has_checkpoint else 0
             self._due = step + max(num_waited // 4, 1)

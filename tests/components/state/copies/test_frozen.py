@@ -77,9 +77,9 @@ def newest_in(memory: NodeMemory) -> Part:
 def test_each_slot_gets_them_once_unless_they_change(memory, monkeypatch):
     copies, start = [], copier.Copy
 
-    def counted(pairs, *others):
+    def counted(step, pairs, *others):
         copies.append(sum(its.nbytes for its, _ in pairs) // BASE_BYTES)
-        return start(pairs, *others)
+        return start(step, pairs, *others)
 
     monkeypatch.setattr(memory_checkpoint, "Copy", counted)
     job = Tuning(memory)

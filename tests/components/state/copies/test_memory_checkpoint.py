@@ -343,6 +343,7 @@ def test_a_copy_that_lacks_a_share_is_neither_a_checkpoint_nor_written_to_disk(l
     replicas.checkpoint(3, living, b"a request")
     assert replicas.first.steps() == [2] and not replicas.memory.submitted()
     assert replicas.values(2) == [20, 21, 22]
+    agree(replicas.ranks, 3)
     replicas.checkpoint(4)
     assert replicas.first.steps() == [4, 2] and not replicas.memory.submitted()
 
@@ -366,17 +367,30 @@ def test_the_first_replica_copies_alone_if_the_others_have_other_tensors(capsys)
         replicas.begin(3, number, b"a request", **{"de"[number > 0]: torch.ones(16)})
         rank.confirm()
     assert replicas.first.steps() == [2]
+    agree(replicas.ranks, 3)
     replicas.checkpoint(4)
     assert replicas.values(4) == [40] * 3
     assert "checkpoint of step 3 was not written" in capsys.readouterr().out
 
 
-def test_a_copy_on_which_the_ranks_have_not_agreed_has_no_shares():
+def test_a_copy_that_has_begun_for_the_disk_is_also_the_memory_checkpoint():
     replicas = Replicas()
-    for number, rank in enumerate(replicas.ranks):
-        replicas.begin(3, number, b"a request")
-        rank.confirm()
+    replicas.begin(3, 0, b"a request")
+    replicas.checkpoint(3, (1, 2))
+    replicas.first.confirm()
     assert replicas.values(3) == [30] * 3 and replicas.first.has_submitted_slot()
+    assert replicas.first.steps() == [3, 2]
+
+
+def test_a_replica_that_begins_late_does_not_fail_the_checkpoint():
+    replicas = Replicas()
+    replicas.checkpoint(3, (0,))
+    early = replicas.first.report(3, SIZES)
+    replicas.begin(3, 1)
+    replicas.begin(3, 2)
+    assert not any(rank.agree(3, early) for rank in replicas.ranks)
+    replicas.checkpoint(4)
+    assert replicas.values(3) == [30, 31, 32] and replicas.values(4) == [40, 41, 42]
 
 
 def test_the_replicas_unmap_the_slots_that_the_first_one_frees(budget):
@@ -680,12 +694,11 @@ def test_under_pressure_the_shards_of_the_previous_node_go_first_and_then_the_ow
     for memory in ring.memories:
         assert used_mib(memory) == 2 * PAIR_MIB
         assert not any(is_received(its.slot) for its in memory.checkpoints())
-    assert ring.ranks[0].steps()[:2] == [newest] * 2 and ring.ranks[0].has_checkpoint
+    assert ring.ranks[0].steps()[:2] == [newest] * 2
 
     budget.mib = PAIR_MIB
     train(ring, range(13, 14))
     assert [used_mib(memory) for memory in ring.memories] == [0, 0]
-    assert not ring.ranks[0].has_checkpoint
     assert not train(ring, range(14, 40)) and not ring.ranks[0].is_on
 
 
@@ -793,7 +806,7 @@ def test_slots_are_given_up_between_two_commits_but_not_in_a_recovery(budget, mo
     memory.ledger.refused()  # the agent has measured an evaluation
     if trains:
         wait_until(lambda: used_mib(memory) == 0, "the slots are free")
-        assert not checkpoints.has_checkpoint and not checkpoints.can_write
+        assert not checkpoints.steps() and not checkpoints.can_write
         checkpoints.stop()
     else:
         assert (copied(checkpoints, 10)["a"] == 10).all()
