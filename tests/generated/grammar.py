@@ -30,8 +30,7 @@ class Script(NamedTuple):
         is_copy_late: the thread of a checkpoint reads the state only when the script has written,
             or waits for the thread. Otherwise the thread ends before the script goes on.
         is_read: the value enters each step and the result. Otherwise its loss does no harm.
-        commits: the value of `--commits`. The default, "auto", goes by measured times, and rarely
-            changes to sparse commits within so few steps. So "sparse" is drawn, too.
+        commits: the value of `--commits`.
         has_noise: the last bits of the gradients differ from run to run, as on a GPU.
     """
 
@@ -419,9 +418,8 @@ def _draw_for(holder: str, seed: int, generator: random.Random) -> Script:
     commits = choice(["auto"] * 5 + ["all"])
     if fault != "new start":
         every = choice([1, 1, 2, -1])
-        # Sparse commits begin at the first memory checkpoint, and `job.commit` always commits.
-        if loop == "epochs" and fault_step > NUM_STEPS_IN_EPOCH and chance(2 / 3):
-            commits, every = "sparse", NUM_STEPS_IN_EPOCH
+        if fault_step > NUM_STEPS_IN_EPOCH and chance(2 / 3):
+            commits, every = "auto", NUM_STEPS_IN_EPOCH  # so that some steps only count
     return Script(
         seed=seed,
         layout=layout,

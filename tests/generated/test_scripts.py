@@ -67,12 +67,7 @@ HARD_SCRIPTS = [
     FORGOTTEN._replace(is_read=False),
     FORGOTTEN._replace(is_read=False, layout="DDP", has_noise=True),
     SIMPLE._replace(
-        layout="DDP",
-        holder="buffer",
-        loop="epochs",
-        commits="sparse",
-        checkpoint_every=4,
-        has_noise=True,
+        layout="DDP", holder="buffer", loop="epochs", checkpoint_every=4, has_noise=True
     ),
 ]
 """Kinds that have gone wrong before, and that a small sample would miss."""
@@ -167,7 +162,7 @@ def test_each_row_of_the_grammar_is_drawn() -> None:
     for name in names.split():
         table = getattr(grammar, name.upper().removesuffix("S") + "S")
         assert {getattr(script, name) for script in scripts} == set(table)
-    assert {script.commits for script in scripts} == {"auto", "all", "sparse"}
+    assert {script.commits for script in scripts} == {"auto", "all"}
     assert sum(script.commits == "auto" for script in scripts) > len(scripts) / 2
     assert sum(script.has_noise for script in scripts) > len(scripts) / 4
 

@@ -31,7 +31,11 @@ from resilient.core.state.parts import Part
 from resilient.ext.storage import checkpoint_writer
 from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient_run.commands import tools
-from tests.components.state.writing import disk_of, with_disk
+from tests.components.state.writing import (
+    checkpoint_step,
+    persist,
+    with_disk,
+)
 from tests.jobs.recovery.harness import flatten
 
 
@@ -65,8 +69,8 @@ def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
     for step in (1, 2):
         net(torch.arange(7)).square().mean().backward()
         optimizer.step()
-        state.commit(step)
-        disk_of(state, directory).persist(step)
+        checkpoint_step(state, step)
+        persist(state, directory)
     return directory, net
 
 
@@ -101,8 +105,8 @@ def test_a_module_is_found_by_the_name_of_its_plain_object(tmp_path) -> None:
     assert list(objects) == ["model", "ema", "ema/module"]
     state = with_disk(directory)
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
-    state.commit(1)
-    disk_of(state, directory).persist(1)
+    checkpoint_step(state, 1)
+    persist(state, directory)
     for options, module in ((), net), (("--object=ema",), ema.module):
         assert export(directory, out, *options) == 0
         assert_same(torch.load(out, weights_only=True), module.state_dict())
@@ -123,8 +127,8 @@ class Versioned(nn.Linear):
 def write_step(directory: Path, **objects: object) -> None:
     state = with_disk(directory)
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
-    state.commit(1)
-    disk_of(state, directory).persist(1)
+    checkpoint_step(state, 1)
+    persist(state, directory)
 
 
 def assert_refused(text: str, capsys, directory: Path, out: Path, *options: str) -> None:
@@ -179,8 +183,8 @@ def test_only_a_part_whose_place_is_known_is_exported(tmp_path, capsys, is_descr
     objects = {"model": stage.model, "average": nn.Linear(2, 3), "stage": stage}
     state = with_disk(directory)
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
-    state.commit(1)
-    disk_of(state, directory).persist(1)
+    checkpoint_step(state, 1)
+    persist(state, directory)
     assert export(directory, out, "--object=average") == 2
     told = "save average in the script" if is_described else "only the framework can join"
     assert told in capsys.readouterr().err
@@ -309,8 +313,8 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
     state.protect(with_nested(objects, lambda its: its), resume_point=start, rank=0, world_size=1)
     plain.mean, scale.grad = values + 1, torch.ones(2)
     objects["optimizer"].step()
-    state.commit(1)
-    disk_of(state, directory).persist(1)
+    checkpoint_step(state, 1)
+    persist(state, directory)
     for name, expected in {
         "ema": objects["ema"].state_dict(),
         "stats": {"mean": values, "counts": torch.ones(2).double(), "best": 0.5},
@@ -340,8 +344,8 @@ def test_an_alias_has_the_tensor_of_its_module(tmp_path, size) -> None:
     objects = {"model": torch.compile(net, backend="eager"), "stats": stats}
     state.protect(objects, resume_point=start, rank=0, world_size=1)
     stats.best = {**net.state_dict(), "mask": net.mask, "own": torch.randn(size)}
-    state.commit(1)
-    disk_of(state, directory).persist(1)
+    checkpoint_step(state, 1)
+    persist(state, directory)
     assert export(directory, out, "--object=stats") == 0
     assert_same(torch.load(out, weights_only=True)["best"], stats.best)
 

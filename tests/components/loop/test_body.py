@@ -1,25 +1,23 @@
-"""A step is finished only when the script has run the whole body of its loop."""
+"""A checkpoint counts only when the script has run the whole body of its loop."""
 
-import os
-from contextlib import nullcontext, suppress
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from msgspec.structs import replace
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import resilient
-from resilient.core.loop.between_steps.call_sites import site_of_error
-from resilient.core.process import new_process
-from resilient.core.protocol import wire
 from resilient.core.protocol.model import ResumePoint
-from resilient.core.state.small_state.rank_state import RecordsLost
-from resilient.errors import ConfigError, Interrupted
+from resilient.core.protocol.resume_point import alone, newest_resume_point
+from resilient.core.state.committed_step.sources import OwnPart
+from resilient.errors import Interrupted
+from resilient.ext.storage.final_weights import FinalWeights
 from tests.components.loop.test_steps import BEGINNING, DATA, Process, train_on
 from tests.components.ranks import run_ranks
+from tests.components.state.writing import disk_of
 
 
 def protect(job: resilient.Job, **more: object) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -29,43 +27,43 @@ def protect(job: resilient.Job, **more: object) -> tuple[nn.Module, torch.optim.
     return model, optimizer
 
 
-def finished(process: Process) -> int | None:
-    """Return what the agent would report if the process died now."""
-    return process.context.page.read().finished_step
+def confirmed(process: Process) -> int | None:
+    """Return the step that the tensors would be offered for, without leaving the generation."""
+    labels = OwnPart(process.context.protected.live).labels()
+    return labels[0].step if labels else None
 
 
-def test_the_step_of_a_section_is_finished_with_the_request_for_the_next_batch():
+def test_the_step_of_a_section_counts_from_the_request_for_the_next_batch():
     process, seen = Process(), []
     with process.enter() as job:
         training = protect(job, loader=(loader := job.loader(DATA, 4)))
         for _ in job.epochs(1):
             for x in loader:
-                seen.append(finished(process))
+                seen.append(confirmed(process))
                 train_on(x, *training)
                 with job.section("evaluation"):
-                    seen.append(finished(process))
-                seen.append(finished(process))
-    assert seen == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+                    seen.append(confirmed(process))
+                seen.append(confirmed(process))
+    assert seen == [0, None, None, 1, None, None, 2, None, None]
 
 
 @pytest.mark.parametrize("ending", ["section", "commit"])
-def test_the_last_step_of_an_epoch_is_finished_with_the_epoch(ending):
+def test_the_last_step_of_an_epoch_counts_from_the_end_of_the_epoch(ending):
     """The script leaves the loop after a section, or it commits each step itself."""
     process, seen = Process(), []
     with process.enter() as job:
         training = protect(job, loader=(loader := job.loader(DATA, 6)))
         for _ in job.epochs(2):
-            seen.append(finished(process))
+            seen.append(confirmed(process))
             for x in loader:
                 train_on(x, *training)
                 if ending == "section":
                     with job.section("evaluation"):
                         break
                 job.commit()
-                seen.append("tail")
-            seen.append(finished(process))
-    expected = [0, 0, 1, 1] if ending == "section" else [0, 1, 2, 3]
-    assert [its for its in seen if its != "tail"] == expected
+                assert confirmed(process) is None
+            seen.append(confirmed(process))
+    assert seen == [0, None, 1 if ending == "section" else 2, None]
 
 
 def test_a_section_before_the_optimizer_leaves_the_generators_as_they_are():
@@ -141,78 +139,80 @@ def skip_early(job: resilient.Job, seen: list[str]) -> None:
 
 
 @pytest.mark.parametrize("end", [commit_last, commit_early, skip_early])
-def test_an_abort_within_the_commit_leaves_the_step_open_if_code_follows(end):
+def test_a_checkpoint_stays_open_until_the_next_optimizer_step_if_code_follows(end):
+    process, seen = Process(), []
+    with process.enter() as job:
+        model, optimizer = protect(job)
+        if end is not skip_early:
+            train_on(DATA, model, optimizer)
+        end(job, [])
+        seen.append(confirmed(process))
+        model(DATA)  # it may be an evaluation
+        seen.append(confirmed(process))
+        job._call.steps.hooks.before_optimizer.append(lambda _: seen.append(confirmed(process)))
+        train_on(DATA, model, optimizer)
+    assert seen == ([1, 1, 1] if end is commit_last else [None, None, 1])
+
+
+@pytest.mark.parametrize("end", [commit_last, commit_early, skip_early])
+def test_a_step_does_not_count_after_an_abort_within_its_commit(end):
     process, seen = Process(), []
     with process.enter() as job:
         training = protect(job)
         if end is not skip_early:
             train_on(DATA, *training)
-        job._call.steps.hooks.after_commit.append(process.abort)
-        with pytest.raises(Interrupted) as caught:
+        job._call.steps.hooks.after_step.append(process.abort)
+        with pytest.raises(Interrupted):
             end(job, seen)
-        is_open = job._call.steps.body.is_open(1, site_of_error(caught.value))
-        assert (job.step, finished(process), is_open) == (1, len(seen), not seen)
+        assert job.step == 1 and bool(seen) == (end is commit_last)
+    assert process.steps_offered() == []
 
 
-@pytest.mark.parametrize("place", ["tail", "next step"])
-def test_a_rank_that_ends_in_the_next_pass_has_finished_the_last_step(place):
-    """The evaluation in the tail looks like a forward pass of the next step."""
-    with Process().enter() as job:
-        model, optimizer = protect(job)
-        with pytest.raises(Interrupted) as caught:
-            while True:
-                if job.step:
-                    raise Interrupted
-                train_on(DATA, model, optimizer)
-                job.commit()
-                if model(DATA).requires_grad and place == "tail":
-                    raise Interrupted
-        assert job._call.steps.body.is_open(1, site_of_error(caught.value)) == (place == "tail")
+def change_shards_in_a_section(rank: int, is_late: bool) -> tuple[float, list[float]]:
+    """Return the rate and the bias that a recovery from the end of the first step gives."""
+    process, point = Process(rank, 2), BEGINNING
+    for _ in range(2):
+        with process.enter(point) as job:
+            model = fully_shard(nn.Linear(4, 4), mesh=job.mesh)
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+            job.protect(model=model, optimizer=optimizer)
+            if job.step:
+                return optimizer.param_groups[0]["lr"], model.bias.to_local().tolist()
+            commit_around_a_section(job, model, optimizer, is_late)
+            job._call.steps.vote_for_step(None)
+        dist.all_gather_object(held := [(), ()], process.context.protected.state_copies())
+        held = [alone(*its) for its in enumerate(held)]
+        point = newest_resume_point(held, committed_step=1, durable_step=None)
+    raise AssertionError("the job has begun again")
 
 
-def renewed(process: Process, point: ResumePoint) -> Process:
-    """Return the new process that takes over from this one."""
-    client, new, fds = mock.Mock(**{"is_aborted.return_value": False}), Process(), []
-    client.has_order.return_value = False
-    client.ask_for_new_process = lambda variables, files: fds.extend(map(os.dup, files))
-    order = wire.Start(1, 0, 0, 1, "", 0, point, {})
-    with mock.patch.object(os, "_exit"):
-        new_process.start_again(client, process.context, order, None)
-    new_process.continue_order(fds, new.context)
-    return new
+def commit_around_a_section(job, model, optimizer, is_late: bool) -> None:
+    for _ in range(1):
+        train_on(DATA, model, optimizer)
+        if is_late:
+            job.commit()
+        with job.section("evaluation"), torch.no_grad():
+            optimizer.param_groups[0]["lr"] /= 2
+            model.bias.fill_(7)
+        job.commit()
 
 
-@pytest.mark.parametrize("is_renewed", [False, True])
-@pytest.mark.parametrize("end", [commit_last, commit_early])
-def test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open(end, is_renewed):
-    """The record has left at the commit, and the node may have been lost in the code after it."""
-    process, is_lost = Process(), True
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_checkpoint_has_the_changes_of_its_section(tmp_path: Path, is_late):
+    assert run_ranks(tmp_path, 2, change_shards_in_a_section, is_late) == [(0.25, [7, 7])] * 2
+
+
+def test_the_last_checkpoint_lacks_what_the_code_after_the_loop_writes(tmp_path: Path):
+    protected = (process := Process()).context.protected
+    disk_of(protected, tmp_path)
     with process.enter() as job:
-        train_on(DATA, *protect(job))
-        end(job, [])
-    process.steps_offered()
-    point = replace(ResumePoint.in_memory(1, (0,)), unreported=((0, 0),))
-    if is_renewed:
-        process = renewed(process, point)
-    with suppress(RecordsLost), process.enter(point) as job:
-        protect(job)
-        is_lost = False
-    assert is_lost == (end is commit_early)
-
-
-def evaluate_shards(rank: int, is_late: bool, changes: bool) -> None:
-    refusal = pytest.raises(ConfigError, match=r"section.*job.commit\(\).*changed")
-    with refusal if is_late and changes else nullcontext(), Process(rank, 2).enter() as job:
-        model = fully_shard(nn.Linear(4, 4), mesh=job.mesh)
-        job.protect(model=model, optimizer=(optimizer := torch.optim.SGD(model.parameters())))
-        for _ in range(1):
+        job._call.extensions.add(FinalWeights(job._call))
+        model, optimizer = protect(job)
+        for _ in range(11):
             train_on(DATA, model, optimizer)
-            if is_late:
-                job.commit()
-            with job.section("evaluation"):
-                optimizer.param_groups[0]["lr"] /= 1 + changes
-
-
-@pytest.mark.parametrize(("is_late", "changes"), [(True, True), (True, False), (False, True)])
-def test_a_section_after_the_commit_must_not_change_shards(tmp_path: Path, is_late, changes):
-    assert run_ranks(tmp_path, 2, evaluate_shards, is_late, changes) == [None, None]
+            job.commit()
+        trained = model.weight.detach().clone()
+        model.weight.data.zero_()
+        job._call.finish()
+    assert process.steps_offered() == [11]
+    assert torch.equal(protected.parts()[0].tensors["model.weight"], trained)

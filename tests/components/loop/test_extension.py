@@ -15,8 +15,8 @@ SET_UP = [
     "begin_training",
     "before_loop",
 ]
-STEP = ["before_optimizer", "before_commit"]
-AFTER_STEP = ["after_commit", "between_steps", "after_batches", "before_last_step"]
+STEP = ["before_optimizer", "before_step_end"]
+AFTER_STEP = ["after_step", "after_read", "between_steps", "after_batches"]
 OTHERS = ["begin_epoch", "end_loop", "begin_return", "end_return", "finish", "close"]
 
 
@@ -51,19 +51,19 @@ def test_the_hooks_come_in_their_documented_order():
         witness = job._call.extensions.add(Witness())
         train(job)
         job._call.finish()
-    first_step = [*STEP, "after_commit", "between_steps"]
-    held_step = ["before_last_step", "before_optimizer", "before_commit"]
-    loop = ["begin_epoch", "between_steps", *first_step, *held_step, "after_batches", "end_loop"]
-    end = ["begin_return", "after_commit", "end_return", "finish", "close"]
+    first_step = [*STEP, "after_step", "after_read", "between_steps"]
+    held_step = [*STEP, "after_batches"]
+    loop = ["begin_epoch", "between_steps", *first_step, *held_step, "end_loop"]
+    end = ["begin_return", "after_step", "after_read", "end_return", "finish", "close"]
     assert witness.seen == SET_UP + loop + end
 
 
-def test_a_finding_before_the_commit_keeps_the_step_out_of_the_state():
+def test_a_finding_before_the_end_of_a_step_keeps_it_out_of_the_state():
     process = Process()
     with process.enter() as job:
 
         class Objector(CallExtension):
-            def before_commit(self) -> None:
+            def before_step_end(self) -> None:
                 job._call.steps.leave_with(ConfigError("no step is good enough"))
 
         job._call.extensions.add(Objector())

@@ -1,4 +1,4 @@
-"""A fault within a step leaves the state of the last commit.
+"""A fault within a step leaves the state of the newest checkpoint.
 
 The ranks run real train functions without an agent. So the test decides the order of all events.
 """
@@ -23,6 +23,7 @@ from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import NoAgent, ProcessContext
 from resilient.core.loop.votes import VotePlace
 from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.protect import Protected
 from resilient.core.torch_private import gloo
 from resilient.errors import ConfigError, Interrupted
@@ -36,10 +37,13 @@ BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 class Process:
     """A worker, whose generations the test begins and aborts."""
 
-    def __init__(self, rank: int = 0, world_size: int = 1) -> None:
+    def __init__(
+        self, rank: int = 0, world_size: int = 1, copies: MemoryCheckpoints | None = None
+    ) -> None:
         self._place, self._generation = (rank, rank, world_size), -1
         client = NoAgent()
-        self.context = ProcessContext(client, Protected(client.page), first_world_size=world_size)
+        protected = Protected(client.page, memory_checkpoints=copies)
+        self.context = ProcessContext(client, protected, first_world_size=world_size)
 
     @contextmanager
     def enter(self, resume_point: ResumePoint = BEGINNING) -> Iterator[resilient.Job]:

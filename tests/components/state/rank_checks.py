@@ -37,7 +37,12 @@ from resilient.core.torch_private import gloo
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from tests.components.state.passes import Passes
-from tests.components.state.writing import disk_of, part_of, with_disk
+from tests.components.state.writing import (
+    checkpoint_step,
+    part_of,
+    persist,
+    with_disk,
+)
 from tests.support.waiting import ENDLESS_S, wait_at_gate
 
 DTYPES = [
@@ -163,7 +168,7 @@ def _step(
     objects["optimizer"].step()
     objects["scheduler"].step()
     if commit:
-        protected.commit(step)
+        checkpoint_step(protected, step)
 
 
 def _bits_of(objects: dict) -> bytes:
@@ -372,7 +377,7 @@ def a_survivor_only_sends(
         model.weight.grad = torch.ones(512, 512)
         optimizer.step()
         optimizer.zero_grad()
-        protected.commit(step)
+        checkpoint_step(protected, step)
     expected = [_bits(its.clone()) for its in protected.live.tensors().values()]
     protected.state_copies()
     if rank == 2:
@@ -461,7 +466,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
         _step(objects, protected, step, world_size)
     objects["optimizer"].zero_grad()
     mine = protected.records.find(Version(2))
-    disk_of(protected, target).persist(2)
+    persist(protected, target)
     wait_at_gate(lambda: rank != 1 or began)  # the thread that writes begins
     protected.state_copies()
     everyones: list[Any] = [None] * world_size

@@ -10,7 +10,11 @@ from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.extension import StateExtension, StateExtensions
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.protect import Protected
-from tests.components.state.writing import disk_of, with_disk
+from tests.components.state.writing import (
+    checkpoint_step,
+    persist,
+    with_disk,
+)
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 
@@ -23,19 +27,16 @@ def train(protected: Protected, num_steps: int, point: ResumePoint = BEGINNING) 
     for step in range(first + 1, first + num_steps + 1):
         model(torch.ones(2)).sum().backward()
         optimizer.step()
-        protected.commit(step)
-        protected.memory.checkpoint()
+        checkpoint_step(protected, step)
 
 
 def test_the_order_of_the_hooks():
     calls, extension, protected = [], StateExtension(), Protected()
-    for name in "enter", "agree", "divided", "after_load", "restored", "recorded", "invalidate":
+    for name in "enter", "agree", "divided", "after_load", "restored":
         setattr(extension, name, lambda *_, name=name: calls.append(name))
     protected.extensions.add([extension])
     train(protected, 1)
-    restore = [name for name in calls if name != "invalidate"][:-1]
-    assert restore == ["enter", "agree", "divided", "after_load", "restored", "recorded"]
-    assert calls[-2:] == ["invalidate", "recorded"]
+    assert calls == ["enter", "agree", "divided", "after_load", "restored"]
 
 
 class Reporting(StateExtension):
@@ -60,11 +61,6 @@ def test_each_extension_gets_the_reports_of_its_own_kind():
     assert [extension.of_all for extension in first.each] == [{b"a", b"b"}, {b"c"}]
 
 
-class OnlyEven(StateExtension):
-    def may_copy(self, step):
-        return step % 2 == 0
-
-
 class Objecting(StateExtension):
     def check_copy(self, part):
         return self if part.manifest.step % 2 else None
@@ -76,7 +72,7 @@ class Objecting(StateExtension):
         return "it is odd"
 
 
-@pytest.mark.parametrize(("kind", "newest"), [(StateExtension, 5), (OnlyEven, 4), (Objecting, 4)])
+@pytest.mark.parametrize(("kind", "newest"), [(StateExtension, 5), (Objecting, 4)])
 def test_a_refused_step_becomes_no_checkpoint(kind, newest):
     checkpoints = MemoryCheckpoints(NodeMemory.create(), 1, print)
     protected = Protected(memory_checkpoints=checkpoints)
@@ -106,7 +102,7 @@ def test_a_checkpoint_opens_whether_the_extension_is_on_or_off(tmp_path):
         counter.count = 10 * step
         protected.extensions.add([counter] if is_on else [])
         train(protected, 1, point)
-        disk_of(protected, tmp_path).persist(step)
+        persist(protected, tmp_path)
         point = ResumePoint(ResumeKind.DURABLE, step, is_start=True)
         found += [counter.count] if is_on else []
     assert found == [20, 20]

@@ -42,7 +42,14 @@ from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.ext.storage.messages import Persist
 from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
-from tests.components.state.writing import disk_of, with_disk
+from tests.components.state.writing import (
+    checkpoint_section,
+    checkpoint_step,
+    disk_of,
+    persist,
+    read_checkpoint,
+    with_disk,
+)
 from tests.support.forms import slow
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -120,8 +127,7 @@ class Run:
 
     def commit(self):
         self.step += 1
-        self.protected.commit(self.step)
-        self.protected.memory.checkpoint()
+        checkpoint_step(self.protected, self.step)
 
 
 def with_memory():
@@ -413,9 +419,7 @@ def test_no_step_and_no_section_allocates_a_copy_of_the_state():
             run.protected.replay.watch_writes()
             run.protected.replay.begin_batches()
             step_large(run)
-            run.protected.sections.begin()
-            run.protected.sections.prepare()
-            run.protected.sections.end()
+            checkpoint_section(run.protected)
     assert passes.num_allocated == pytest.approx(2, abs=0.02), "the moments of AdamW"
 
 
@@ -474,7 +478,6 @@ def test_an_interrupted_section_leaves_the_state_only_if_it_has_its_bits(write, 
     for _ in range(3):
         step_large(run)
     before = copy.deepcopy(run.protected.live.tensors())
-    run.protected.sections.begin()
     WRITES[write](run)
     for key, tensor in run.protected.live.tensors().items() if puts_back else ():
         tensor.detach().copy_(before[key])
@@ -601,13 +604,13 @@ def test_scaler():
 
     step(1.0)
     assert protected.live.stepped
-    protected.commit(1)
+    checkpoint_step(protected, 1)
     assert not protected.live.stepped
     step(float("inf"))  # the optimizer is not called, and yet the step was made
     assert protected.live.stepped
-    protected.commit(2)
+    checkpoint_step(protected, 2)
     step(1.0)
-    protected.commit(3)
+    checkpoint_step(protected, 3)
     expected = scaler.state_dict()
     assert expected["scale"] == 512.0 and expected["_growth_tracker"] == 1
     protected.state_copies()
@@ -630,7 +633,7 @@ def test_disabled_scaler():
     run = Run(protected, build)
     run.model(torch.ones(1, 4)).sum().backward()
     run.optimizer.step()
-    protected.commit(1)
+    checkpoint_step(protected, 1)
     protected.state_copies()
     trained = run.model.weight.detach().clone()
     again = Run(protected, build, ResumePoint.in_memory(1, (0,)))
@@ -662,7 +665,7 @@ def test_parameters_that_only_the_optimizer_knows():
     weight = objects["optimizer"].param_groups[0]["params"][0]
     (weight * torch.arange(3)).sum().backward()
     objects["optimizer"].step()
-    protected.commit(1)
+    checkpoint_step(protected, 1)
     protected.state_copies()
     new = build()
     protected.protect(new, resume_point=ResumePoint.in_memory(1, (0,)), rank=0, world_size=1)
@@ -672,11 +675,11 @@ def test_parameters_that_only_the_optimizer_knows():
 def test_each_commit_copies_the_buffers_into_the_same_memory():
     protected = Protected()
     run = Run(protected, BUILDS["SGD"]).train(5)
-    mask = protected.live.snapshot(5).buffers["model.mask"]
+    mask = protected.live.committed.snapshot.buffers["model.mask"]
     run.model.mask.data[-1, -2] = 7
     assert mask[-1, -2] == 1
     run.train(1)
-    second = protected.live.snapshot(6).buffers
+    second = protected.live.committed.snapshot.buffers
     assert second["model.mask"] is mask and mask[-1, -2] == 7
     assert second["model.norm.running_mean"] is not run.model.norm.running_mean
     assert torch.equal(second["model.norm.running_mean"], run.model.norm.running_mean)
@@ -709,7 +712,7 @@ def test_buffers_that_appear_later_or_are_replaced():
         run.optimizer.step()
         if step == 4:
             run.model.register_buffer("late", torch.ones(1))
-        protected.commit(step)
+        checkpoint_step(protected, step)
     expected = dict(run.model.named_buffers())
     assert set(expected) == {"seen", "scale", "late"}
     protected.state_copies()
@@ -733,7 +736,7 @@ def test_a_group_added_while_training():
             run.optimizer.add_param_group({"params": run.model["b"].parameters()})
         run.model["b"](run.model["a"](torch.ones(1, 2))).sum().backward()
         run.optimizer.step()
-        protected.commit(step)
+        checkpoint_step(protected, step)
     expected = state_of(run.objects)
     protected.state_copies()
     for make in (build, lambda: build(True)):
@@ -765,7 +768,7 @@ def test_groups_that_change_without_growing(change):
             change(run)
         run.model["b"](run.model["a"](torch.ones(1, 2))).sum().backward()
         run.optimizer.step()
-        protected.commit(step)
+        checkpoint_step(protected, step)
     protected.state_copies()
     assert trained(Run(protected, two_layers, ResumePoint.in_memory(5, (0,)))) == trained(run)
 
@@ -778,15 +781,13 @@ def assign_twice_the_weights(module):
 def test_a_parameter_that_is_replaced_comes_back(is_in_section):
     run = Run(protected := Protected(), two_layers)
     for step in range(1, 5):
-        protected.commit(step)
+        checkpoint_step(protected, step)
     if is_in_section:
-        protected.sections.begin()
         assign_twice_the_weights(run.model["b"])
-        protected.sections.prepare()
-        protected.sections.end()
+        checkpoint_section(protected)
     else:
         assign_twice_the_weights(run.model["b"])
-        protected.commit(5)
+        checkpoint_step(protected, 5)
     (held,) = protected.state_copies()
     point = ResumePoint.in_memory(held.step, (0,))
     point = msgspec.structs.replace(point, num_sections=held.num_sections)
@@ -820,10 +821,10 @@ def test_an_alias_of_a_new_tensor_comes_back_as_an_alias(change):
 
     run = Run(protected := Protected(), build)
     for step in range(1, 5):
-        protected.commit(step)
+        checkpoint_step(protected, step)
     change(run.model)
     run.objects["stats"].best = run.model.state_dict()
-    protected.commit(5)
+    checkpoint_step(protected, 5)
     protected.state_copies()
     again = Run(protected, build, ResumePoint.in_memory(5, (0,)))
     for tensor in again.model.state_dict().values():
@@ -836,9 +837,9 @@ def test_the_settings_follow_a_new_parameter_and_the_old_one_is_freed(change):
     run = Run(protected := Protected(), two_layers)
     old = weakref.ref(run.model["b"].weight)
     change(run.model)
-    protected.commit(1)
+    checkpoint_step(protected, 1)
     run.model["b"].eval().weight.requires_grad_(False)
-    protected.commit(2)
+    checkpoint_step(protected, 2)
     is_freed = old() is None
     protected.state_copies()
     new = Run(protected, two_layers, ResumePoint.in_memory(2, (0,))).model["b"]
@@ -853,7 +854,7 @@ def test_an_alias_of_a_replaced_parameter_does_not_overwrite_the_restored_one():
 
     run = Run(protected := Protected(), build)
     replace_the_weights(run.model)
-    protected.commit(1)
+    checkpoint_step(protected, 1)
     expected = copy.deepcopy(run.model.state_dict())
     protected.state_copies()
     assert_same(Run(protected, build, ResumePoint.in_memory(1, (0,))).model.state_dict(), expected)
@@ -894,10 +895,10 @@ def train_a_new_layer(run):
 def test_a_change_that_cannot_come_back_is_refused_at_its_commit(kind, change, words):
     run = Run(protected := Protected(), lambda: two_layers(kind))
     for step in range(1, 4):
-        protected.commit(step)
+        checkpoint_step(protected, step)
     change(run)
     with pytest.raises(ConfigError) as caught:
-        protected.commit(4)
+        checkpoint_step(protected, 4)
     assert words in str(caught.value)
 
 
@@ -963,7 +964,7 @@ def test_extra_state_and_own_format_of_an_optimizer():
         run.model.calls += 1
         run.optimizer.step()
         run.optimizer.slow += 1
-        protected.commit(step)
+        checkpoint_step(protected, step)
     protected.state_copies()
     again = Run(protected, build, ResumePoint.in_memory(4, (0,)))
     assert again.model.calls == 4
@@ -1020,7 +1021,7 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     """The rank gets the state from elsewhere, but the disk may have its generators."""
     protected = with_disk(tmp_path)
     Run(protected, BUILDS["SGD"]).train(7)
-    disk_of(protected, tmp_path).persist(7)
+    persist(protected, tmp_path)
     first = torch.rand(3)
     protected.records.in_process.clear()
     Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
@@ -1040,7 +1041,7 @@ def test_a_checkpoint_that_lacks_a_record_is_passed_over_or_refused(tmp_path, mo
     run = Run(protected := with_disk(tmp_path), BUILDS["SGD"])
     for step in 2, 4:
         run.train(2)
-        disk_of(protected, tmp_path).persist(step)
+        persist(protected, tmp_path)
         wait_until(lambda step=step: checkpoint_reader.newest_complete(tmp_path) == step, "a write")
     monkeypatch.setattr(
         RankState, "_record_to_restore", lambda *_: None
@@ -1159,28 +1160,49 @@ def test_other_objects_at_the_next_entry(change):
     assert protected.state_copies() == (StateCopy(0, "live"),)
 
 
-@pytest.mark.parametrize("has_ended", [False, True])
 @pytest.mark.parametrize("writes", [False, True])
-def test_a_second_section_counts_only_if_some_rank_has_ended_it(writes, has_ended):
-    """The first one stays in any case. A fault interrupts this rank in the vote of the second."""
+def test_a_section_counts_only_after_its_vote(writes):
+    """A fault interrupts the vote for the second section, whose record is stored already."""
     protected, build = with_memory(), BUILDS["AdamW"]
-    run, states = Run(protected, build).train(4), []
+    run, states, generators = Run(protected, build).train(4), [], []
     for number in range(2):
-        protected.sections.begin()
+        protected.context.wait_for_writer()
         if writes:
             run.model.frozen.weight.data.mul_(2)  # as a target network
         run.objects["cursor"].consumed += 1
         states.append(state_of(run.objects))
-        protected.sections.prepare()
+        generators.append(torch.get_rng_state())
+        protected.live.num_sections += 1
+        read_checkpoint(protected)
+        protected.memory.copy(is_wanted=True)
         if number == 0:
-            protected.sections.end()
-            protected.context.wait_for_writer()
-    held = [(its.source, *its.version) for its in protected.state_copies()]
-    assert held == ([("memory", 4, 1)] if writes else [("live", 4, 1), ("prepared", 4, 2)])
-    if writes and has_ended:
-        return  # the rank that has ended it gives its state to this one
-    point = msgspec.structs.replace(ResumePoint.in_memory(4, (0,)), num_sections=1 + has_ended)
-    assert_same(state_of(Run(protected, build, point).objects), states[has_ended])
+            protected.confirm()
+        torch.rand(1)
+    assert [(its.source, *its.version) for its in protected.state_copies()] == [("memory", 4, 1)]
+    point = msgspec.structs.replace(ResumePoint.in_memory(4, (0,)), num_sections=1)
+    assert_same(state_of(Run(protected, build, point).objects), states[0])
+    assert torch.equal(torch.get_rng_state(), generators[0])
+
+
+def test_a_state_is_neither_offered_nor_copied_before_its_vote(memory):
+    run = trained_with(memory, 4)
+    run.half_step()
+    run.protected.count_step(5)
+    read_checkpoint(run.protected)
+    assert run.protected.live.is_copied
+    assert run.protected.state_copies() == (StateCopy(4, "memory"),)
+    run.protected.finish_copies()
+    assert max(its.step for its in memory.checkpoints()) == 4
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_confirmed_state_is_copied_later_only_if_it_is_unchanged(memory, is_changed):
+    protected = Protected(memory_checkpoints=MemoryCheckpoints(memory, 100, print))
+    run = Run(protected, BUILDS["AdamW"]).train(3)
+    run.model.hidden.bias.data.add_(is_changed)
+    protected.memory.copy(is_wanted=True, waits=True)
+    protected.finish_copies()
+    assert (3 in [its.step for its in memory.checkpoints()]) != is_changed
 
 
 def test_a_new_process_continues_from_the_memory_checkpoint():
@@ -1197,7 +1219,7 @@ def test_a_new_process_continues_from_the_memory_checkpoint():
     assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))
 
 
-def test_the_first_epoch_ends_with_a_checkpoint_although_its_slots_are_slow_to_get(monkeypatch):
+def test_a_needed_step_gets_its_copy_although_its_slots_are_slow_to_get(monkeypatch):
     protected = Protected(memory_checkpoints=MemoryCheckpoints(NodeMemory.create(), 100, print))
     Run(protected, BUILDS["AdamW"]).train(2)
     checkpoints, polls = protected.context.memory_checkpoints, threading.Semaphore(0)
@@ -1210,7 +1232,7 @@ def test_the_first_epoch_ends_with_a_checkpoint_although_its_slots_are_slow_to_g
     monkeypatch.setattr(slots, "_SMALL_BYTES", 0)
     monkeypatch.setattr(checkpoints.memory, "reserve", reserve)
     monkeypatch.setattr(protected.context, "progress", polls.release)
-    protected.memory.checkpoint_if_ready()
+    protected.memory.copy(is_wanted=True, waits=True)
     checkpoints.finish()
     assert checkpoints.steps() == [2]
 
@@ -1241,7 +1263,7 @@ def test_a_state_copy_names_the_generation_that_made_it():
     protected.protect(
         objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), generation=3, **options
     )
-    protected.commit(1)
+    checkpoint_step(protected, 1)
     assert protected.state_copies() == (StateCopy(1, "live", 3),)
     with pytest.raises(ConfigError):  # generation 4 ends before anything is restored in it
         protected.protect({}, resume_point=ResumePoint.in_memory(1, (0,)), generation=4, **options)
@@ -1252,7 +1274,7 @@ def test_a_state_copy_names_the_generation_that_made_it():
 
 def test_commit_without_protect():
     with pytest.raises(ConfigError, match=r"job\.protect"):
-        Protected().commit(1)
+        checkpoint_step(Protected(), 1)
 
 
 def test_small_state_that_turns_bad_later():
@@ -1292,8 +1314,8 @@ def test_the_state_of_an_optimizer_keeps_its_strides():
         state = run.optimizer.state[run.model.weight]
         state["basis"] = torch.eye(4) if step == 1 else torch.linalg.qr(torch.rand(4, 4)).Q
         state["exp_avg_sq"] = state["exp_avg_sq"].contiguous()
-        protected.commit(step)
-    snapshot = protected.live.snapshot(2)
+        checkpoint_step(protected, step)
+    snapshot = protected.live.committed.snapshot
     new = build()
     registry = ProtectedObjects({**new, **Protected().own_objects})
     flat = {key: t.contiguous().clone() for key, t in snapshot.states.items()}

@@ -15,6 +15,7 @@ from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state.committed_step.live import FIRST_STEPS
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.protect import Protected
+from tests.components.state.writing import checkpoint_step
 from tests.support.forms import slow
 
 LATE = FIRST_STEPS + 3
@@ -128,8 +129,7 @@ class Script:
 
     def commit(self) -> None:
         self.step += 1
-        self.protected.commit(self.step)
-        self.protected.memory.checkpoint()
+        checkpoint_step(self.protected, self.step)
 
     def state(self):
         return copy.deepcopy({**self.model.state_dict(), "o": self.optimizer.state_dict()})
@@ -197,9 +197,8 @@ def test_a_new_process_knows_that_the_script_writes_early():
 
 
 def test_early_writes_that_begin_late_are_found_at_the_next_power_of_two():
-    notes: list[str] = []
-    script = Script(Protected(note=notes.append), "usual").train(LATE)
+    script = Script(protected := Protected(), "usual").train(LATE)
     script.name = "clamp"
-    assert script.train(8 - LATE).step == 8 and not notes
-    script.train(3)
-    assert len(notes) == 1 and "before optimizer.step()" in notes[0]
+    assert script.train(8 - LATE).step == 8 and protected.live.lasts_until_optimizer
+    script.train(1)
+    assert not protected.live.lasts_until_optimizer

@@ -27,7 +27,7 @@ from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.storage.state import DiskSaver
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
-from tests.components.state.writing import disk_of
+from tests.components.state.writing import checkpoint_section, checkpoint_step, disk_of, persist
 
 Mesh = tuple[int, int, int]
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
@@ -126,9 +126,9 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
             backward(model)
             optimizer.step()
             optimizer.zero_grad()
-            entries.state.commit(step + 1)
+            checkpoint_step(entries.state, step + 1)
         if stop == 3 and disk:
-            disk_of(entries.state, disk).persist(3)
+            persist(entries.state, disk)
             dist.barrier()
             entries, resume_point = Entries(rank), ResumePoint(ResumeKind.DURABLE, 3)
             disk_of(entries.state, disk)
@@ -136,7 +136,7 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
             resume_point = entries.leave()
             assert resume_point.step == 3
     if disk:
-        disk_of(entries.state, disk).persist(6)
+        persist(entries.state, disk)
         dist.barrier()
     plain = net()
     optimizer = CountingAdam(plain.parameters())
@@ -168,10 +168,10 @@ def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
     model.register_buffer("owner", torch.tensor([float(rank)]))
     entries.enter((1, 2, 1), model=model)
     model.register_buffer("late", torch.full((2 + rank,), 7))
-    entries.state.commit(1)
+    checkpoint_step(entries.state, 1)
     # Without this collective, rank 0 could still be removing unfinished checkpoints in `enter`.
     entries.state.extensions[DiskSaver].survey(1, lists=False)
-    disk_of(entries.state, disk).persist(1)
+    persist(entries.state, disk)
     dist.barrier()
 
 
@@ -222,7 +222,7 @@ def keep_what_cannot_be_resharded(rank: int) -> list[str]:
         optimizer.step()
         if is_averaged:
             average.update(model)
-        found.append(refusal(lambda entries=entries: entries.state.commit(1)))
+        found.append(refusal(lambda entries=entries: checkpoint_step(entries.state, 1)))
     return found
 
 
@@ -299,7 +299,7 @@ def train_beside_plain_torch(rank: int, kind: str) -> list[str]:
                 backward(its_model)
                 for optimizer in its_optimizers.values():
                     optimizer.step()
-            entries.state.commit(resume_point.step + 1)
+            checkpoint_step(entries.state, resume_point.step + 1)
             torch.testing.assert_close(whole(model), whole(plain), rtol=0, atol=1e-6)
             torch.testing.assert_close(dict(model.named_buffers()), dict(plain.named_buffers()))
         resume_point = entries.leave()
@@ -326,7 +326,7 @@ def exchange_the_stages(rank: int) -> dict[str, float]:
         model.register_buffer("offset", None if stage else torch.tensor(5.0 + rank))
         if entries.enter((2, 1, 1), resume_point, model=model) == 0:
             model[str(stage)].register_buffer("late", torch.tensor(1.0 + stage))
-            entries.state.commit(1)
+            checkpoint_step(entries.state, 1)
         resume_point = entries.leave()
     return {name: its.item() for name, its in model.named_buffers()}
 
@@ -350,7 +350,7 @@ def shard_replicas_with_their_own_buffers(rank: int) -> tuple[dict[str, Any], li
     old.register_buffer("equal", torch.ones(2))
     old.register_buffer("local", torch.tensor(rank))
     old.register_buffer("single", torch.ones(1) if rank else None)
-    entries.state.commit(1)
+    checkpoint_step(entries.state, 1)
     line = refusal(lambda: entries.enter((1, 2, 1), entries.leave(), model=other))
     notes.clear()
     entries.enter((1, 2, 1), entries.leave(), model=new)
@@ -370,7 +370,7 @@ def create_a_sharded_buffer(rank: int) -> str:
     entries, model = Entries(rank), sharded_net()
     entries.enter((1, 2, 1), model=model)
     model.register_buffer("average", model[0].weight.detach().clone())
-    return refusal(lambda: entries.state.commit(1))
+    return refusal(lambda: checkpoint_step(entries.state, 1))
 
 
 def test_a_sharded_buffer_from_after_protect_is_refused(tmp_path: Path) -> None:
@@ -391,7 +391,7 @@ def enter_the_same_mesh(rank: int) -> None:
         entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
         backward(model)
         optimizer.step()
-        entries.state.commit(step + 1)
+        checkpoint_step(entries.state, step + 1)
         last, resume_point = resume_point, entries.leave()
         assert last.sharding_id in (0, resume_point.sharding_id)
         states = [its["exp_avg"].to_local() for its in optimizer.state.values()]
@@ -401,18 +401,16 @@ def enter_the_same_mesh(rank: int) -> None:
 
 
 def end_a_section_alone(rank: int) -> float:
-    """Only rank 1 has ended a section with a new learning rate, and it is in a new process."""
+    """Only the shard of rank 1 is from after a section with a new rate, and in a new process."""
     entries, model = Entries(rank), sharded_net()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
     entries.enter((1, 2, 1), model=model, optimizer=optimizer)
     backward(model)
     optimizer.step()
-    entries.state.commit(1)
-    entries.state.sections.begin()
-    optimizer.param_groups[0]["lr"] = 0.5
-    entries.state.sections.prepare()
+    checkpoint_step(entries.state, 1)
     if rank == 1:
-        entries.state.sections.end()
+        optimizer.param_groups[0]["lr"] = 0.5
+        checkpoint_section(entries.state)
         parts, entries.state = entries.state.sources.parts(), Protected()
         entries.state.sources.borrowed = parts
     resume_point, model = entries.leave(), sharded_net()
@@ -430,7 +428,7 @@ def draw_on_a_new_mesh(rank: int) -> tuple[float, float]:
     entries, model = Entries(rank), sharded_net()
     torch.manual_seed(rank)
     entries.enter((1, 2, 1), model=model)
-    entries.state.commit(1)
+    checkpoint_step(entries.state, 1)
     before = torch.rand(()).item()
     entries.enter((1, 1, 2), entries.leave(), model=net())
     return before, torch.rand(()).item()
@@ -450,7 +448,7 @@ def draw_after_a_move_of_an_object(rank: int) -> float:
         model = nn.ModuleDict({str(stage): nn.Linear(2, 2) for stage in stages})
         own = {"losses": [1.0] * (1 - owner)} if rank == owner else {}
         if entries.enter(mesh, point, model=model, **own) == 0:
-            entries.state.commit(1)
+            checkpoint_step(entries.state, 1)
         point = entries.leave()
     assert own in ({}, {"losses": [1.0]})
     return torch.rand(()).item()
@@ -473,7 +471,7 @@ def change_the_order(rank: int) -> None:
             its_optimizer.zero_grad()
             backward(its_model)
             its_optimizer.step()
-        entries.state.commit(step + 1)
+        checkpoint_step(entries.state, step + 1)
         resume_point = entries.leave()
     torch.testing.assert_close(whole(model), whole(plain), rtol=0, atol=1e-6)
 
@@ -545,7 +543,7 @@ def restore_wrongly(rank: int, max_eager_ranks: int) -> dict[str, str]:
         entries.enter((1, 2, 1), model=model, optimizer=optimizer)
         backward(model)
         optimizer.step()
-        entries.state.commit(1)
+        checkpoint_step(entries.state, 1)
         resume_point = entries.leave()
         if rank == 1:
             spoil = partial(mistake, model, optimizer)
@@ -606,10 +604,10 @@ def share_a_weight(rank: int, disk: str) -> dict[str, Tensor]:
         assert entries.enter(mesh, resume_point, model=model, optimizer=optimizer) == 2 * number
         for step in (2 * number, 2 * number + 1):
             step_tied(model, optimizer, step)
-            entries.state.commit(step + 1)
+            checkpoint_step(entries.state, step + 1)
         if number < 2:
             resume_point = entries.leave()
-    disk_of(entries.state, disk).persist(6)
+    persist(entries.state, disk)
     dist.barrier()
     return {name: param.detach() for name, param in model.named_parameters()}
 
@@ -668,7 +666,7 @@ def with_partial_sum(rank: int) -> str:
     optimizer = torch.optim.SGD(model.parameters())
     entries.enter((1, 2, 1), model=model, sgd=optimizer)
     optimizer.state[model[0].bias]["norm"] = model[0].bias.detach().square().sum()
-    return refusal(partial(entries.state.commit, 1))
+    return refusal(partial(checkpoint_step, entries.state, 1))
 
 
 def test_a_partial_sum_in_the_optimizer_state_is_refused(tmp_path: Path) -> None:
@@ -684,7 +682,7 @@ def with_listed_moments(rank: int) -> bool:
         state = optimizer.state
         if not entries.enter(None, point, model=model, sgd=optimizer):
             state["all"] = [state[model[0].bias].setdefault("moment", torch.ones(5))]
-            entries.state.commit(1)
+            checkpoint_step(entries.state, 1)
         point = entries.leave()
     return state["all"][0] is state[model[0].bias]["moment"]
 
@@ -701,7 +699,7 @@ def restore_a_module_on_one_rank(rank: int) -> list[float]:
     for value in (1.0, 0.0):
         weight = distribute_tensor(torch.full((2,), value), DeviceMesh("cpu", [0]), [Shard(0)])
         entries.enter((1, 2, 1), resume_point, model=net(), small=nn.ParameterList([weight]))
-        entries.state.commit(1)
+        checkpoint_step(entries.state, 1)
         found = local_of(entries.state.live.tensors()["small.0"]).tolist()
         resume_point = entries.leave()
     return found

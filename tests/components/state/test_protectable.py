@@ -16,7 +16,7 @@ from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state import test_protect_sharded as sharded
 from tests.components.state.test_protect_sharded import BEGINNING, Entries, net, refusal
-from tests.components.state.writing import disk_of
+from tests.components.state.writing import checkpoint_step, disk_of, persist
 
 
 class Average(resilient.Protectable):
@@ -80,10 +80,10 @@ def through_layouts(rank: int, directory: Path) -> dict[str, Tensor]:
         first = entries.enter(mesh, point, **objects)
         for number in range(first + 1, first + 5):
             step(**objects)
-            entries.state.commit(number)
+            checkpoint_step(entries.state, number)
         weights = objects["mean"].weights
         assert all(entries.state.live.keeps(list(weights.values()))), "a commit has copied them"
-        disk_of(entries.state, directory).persist(number)
+        persist(entries.state, directory)
         point = entries.leave()
     return {name: its.full_tensor() for name, its in weights.items()}
 
@@ -120,7 +120,7 @@ def differ_between_two_checks(rank: int) -> float:
         mean = Average(nn.LayerNorm(1))
         if entries.enter((1, 2, 1), point, model=sharded.sharded_net(), mean=mean) == 0:
             mean.weights["bias"] += 1 + rank
-            entries.state.commit(1)
+            checkpoint_step(entries.state, 1)
         point = entries.leave()
     with pytest.raises(ConfigError, match=r"mean.bias differs"):
         entries.enter((1, 2, 1), point, model=net(), mean=Average(nn.LayerNorm(1)))
@@ -137,7 +137,7 @@ def test_a_value_beyond_the_limit_is_refused_with_its_path(monkeypatch) -> None:
     state.protect(objects, resume_point=BEGINNING, rank=0, world_size=1)
     objects["mean"].num_updates = bytes(2 << 20)
     with pytest.raises(ConfigError, match=r"mean\.state_dict\(\) has 2 MiB"):
-        state.commit(1)
+        checkpoint_step(state, 1)
 
 
 def test_what_a_restore_could_not_repeat_is_refused() -> None:
@@ -156,7 +156,7 @@ def test_what_a_restore_could_not_repeat_is_refused() -> None:
         state.protect({"other": Copying(net())}, **alone)
     state.protect(objects, **alone)
     for number in (1, 2, 3):
-        state.commit(number)
+        checkpoint_step(state, number)
     objects["mean"].weights["late"] = torch.ones(1)
     with pytest.raises(ConfigError, match=r"mean\.late was added"):
-        state.commit(4)
+        checkpoint_step(state, 4)

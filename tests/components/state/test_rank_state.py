@@ -47,6 +47,7 @@ from resilient.errors import ConfigError
 from resilient.ext.script_checks.state import resize_warning
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from tests.components.ranks import run_ranks
+from tests.components.state.writing import checkpoint_step
 from tests.support.waiting import wait_until
 
 
@@ -373,11 +374,11 @@ def test_a_patch_is_left_out_only_if_it_outlasts_a_step(is_committed):
     objects = {"model": model, "sgd": torch.optim.SGD(model.parameters())}
     objects["x"] = Attributes({"0": owner})
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
-    state.commit(1)
+    checkpoint_step(state, 1)
     model(torch.ones(1)).backward()
     owner.forward = lambda: None
     if is_committed:
-        state.commit(2)
+        checkpoint_step(state, 2)
     values = record_of(state.records.find(Version(1 + is_committed))).values
     assert ("x.(left out)" in values) == is_committed
 

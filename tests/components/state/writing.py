@@ -1,5 +1,5 @@
-"""Runs the loop of the writer process in a thread, for tests of the state without an agent. Also
-makes parts, and lists the checkpoints on disk."""
+"""Takes checkpoints for tests of the state, which have neither a loop nor an agent. Also runs the
+writer process in a thread, makes parts, and lists the checkpoints on disk."""
 
 import os
 import socket
@@ -35,6 +35,34 @@ def part_of(
     components = (Component(num_shards=num_shards),)
     placement = Placement(components=components, shard=shard, is_leading=not shard)
     return as_part(snapshot, Manifest(placement=placement))
+
+
+def read_checkpoint(protected: Protected) -> None:
+    """Do what `Checkpoints.take` does before its vote, except for the comparison of the ranks."""
+    protected.read_state()
+    protected.live.store_record()
+    protected.memory.copy(is_wanted=False)
+
+
+def checkpoint_step(protected: Protected, step: int) -> None:
+    """Count a step, and give it a confirmed checkpoint."""
+    protected.count_step(step)
+    read_checkpoint(protected)
+    protected.confirm()
+
+
+def checkpoint_section(protected: Protected) -> None:
+    """Take the checkpoint of the newest step again, as the end of a section does."""
+    protected.live.num_sections += 1
+    read_checkpoint(protected)
+    protected.confirm()
+
+
+def persist(protected: Protected, directory: str | Path, **options: Any) -> None:
+    """Write this rank's share of the newest checkpoint to disk."""
+    saver = disk_of(protected, directory)
+    saver.persist(**options)
+    saver.complete()
 
 
 def disk_of(protected: Protected, directory: str | Path) -> DiskSaver:

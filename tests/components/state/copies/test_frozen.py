@@ -23,7 +23,11 @@ from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.ext.storage.messages import Persist
 from resilient.ext.storage.state import DiskSaver
 from resilient_run.core.helpers import peer_checkpoint
-from tests.components.state.writing import step_dir, with_disk
+from tests.components.state.writing import (
+    checkpoint_step,
+    step_dir,
+    with_disk,
+)
 
 BASE_BYTES = 4 << 20
 
@@ -52,9 +56,8 @@ class Tuning:
         for layer in changed:
             layer.weight.data[0, 5] += 1
         self.step += 1
-        self.state.commit(self.step)
+        checkpoint_step(self.state, self.step)
         if self.checkpoints:
-            self.state.memory.checkpoint()
             self.checkpoints.copier.join()
 
     def assert_current(self, part: Part) -> None:

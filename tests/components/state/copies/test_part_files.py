@@ -26,7 +26,13 @@ from resilient.ext.storage.state import DiskSaver
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state.test_reshard import Bits, bits, fsdp, fsdp_tp, join, net, train
-from tests.components.state.writing import disk_of, step_dir, with_disk, writer_of
+from tests.components.state.writing import (
+    checkpoint_step,
+    persist,
+    step_dir,
+    with_disk,
+    writer_of,
+)
 from tests.ext.storage.components import test_checkpoint_writer as disk
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
@@ -43,11 +49,11 @@ def protect(directory: Path, mesh: Any, point: ResumePoint, **objects: Any) -> P
 
 
 def write_step_1(state: Protected, directory: Path) -> str:
-    state.commit(1)
+    checkpoint_step(state, 1)
     state.extensions[DiskSaver].survey(
         1, lists=False
     )  # rank 0 may still be removing unfinished checkpoints
-    disk_of(state, directory).persist(1)
+    persist(state, directory)
     dist.barrier()
     return str(step_dir(directory, 1))
 
@@ -105,7 +111,7 @@ def with_several_boxes(rank: int, directory: Path) -> None:
     dcp.load(loaded, storage_reader=dcp.HuggingFaceStorageReader(path))
     assert torch.equal(loaded["model.qkv"], full)
     assert torch.equal(read_object(Path(path))[1]["qkv"], full)
-    PartImage(state.live.part_to_store(1, state.live.placement.shard)).write(file := io.BytesIO())
+    PartImage(state.live.part_to_store(state.live.placement.shard)).write(file := io.BytesIO())
     of_image, _ = read_image(memoryview(bytearray(file.getvalue())))
     for part in (of_image, checkpoint_reader.load(directory, 1, rank)):
         assert torch.equal(part.tensors["model.qkv"], local)

@@ -28,7 +28,11 @@ from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.storage.messages import CheckpointOptions, StorageSettings
 from tests.components.ranks import run_ranks
 from tests.components.state.test_protect_sharded import BEGINNING, Entries, refusal, whole
-from tests.components.state.writing import disk_of, with_disk
+from tests.components.state.writing import (
+    checkpoint_step,
+    persist,
+    with_disk,
+)
 from tests.support import optimizers as kinds
 
 DATA = torch.randn(8, 24, generator=torch.Generator().manual_seed(5))
@@ -60,7 +64,7 @@ def enter(protected, kind, point=BEGINNING, **options):
 def train(protected, model, optimizer, steps):
     for step in steps:
         make_step(model, optimizer)
-        protected.commit(step + 1)
+        checkpoint_step(protected, step + 1)
 
 
 def same_bits(one, other):
@@ -79,7 +83,7 @@ def test_a_survivor_and_a_new_process_keep_the_bits_of_plain_torch(kind, tmp_pat
         train(protected, model, optimizer, range(point.step, stop))
         assert protected.extensions[PoisonCheck].in_committed() is None
         if is_new_process:
-            disk_of(protected, tmp_path).persist(stop)
+            persist(protected, tmp_path)
             protected, point = Protected(**options), ResumePoint(ResumeKind.DURABLE, stop)
         else:
             assert [copy.step for copy in protected.state_copies()] == [stop]
@@ -114,8 +118,8 @@ def test_no_commit_copies_the_state(kind):
     train(protected, model, optimizer, range(3))
     make_step(model, optimizer)
     with NewBytes() as counter:
-        protected.commit(4)
-    states = protected.live.snapshot(4).states.values()
+        checkpoint_step(protected, 4)
+    states = protected.live.committed.snapshot.states.values()
     assert {type(tensor) for tensor in states} <= {torch.Tensor, nn.Parameter}
     assert counter.num_bytes < sum(tensor.nbytes for tensor in states) / 4
 
@@ -251,7 +255,7 @@ def test_state_from_the_set_up_that_the_training_deletes_stays_deleted():
     model, optimizer = enter(protected := Protected(), torch.optim.Adagrad)
     make_step(model, optimizer)
     del optimizer.state[model[0].weight]
-    protected.commit(1)
+    checkpoint_step(protected, 1)
     protected.state_copies()
     model, optimizer = enter(protected, torch.optim.Adagrad, ResumePoint.in_memory(1, (0,)))
     assert [param in optimizer.state for param in model.parameters()] == [False, True, True, True]
@@ -305,7 +309,7 @@ def test_views_from_the_set_up_stay_valid(tmp_path):
         protected.replay.rewind_modules()
         train(protected, model, optimizer, range(point.step, stop))
         if stop == 4:
-            disk_of(protected, tmp_path).persist(stop)
+            persist(protected, tmp_path)
             protected = with_disk(tmp_path)
             point = ResumePoint(ResumeKind.DURABLE, stop)
         else:
@@ -343,7 +347,7 @@ def test_an_unknown_object_in_the_state_is_refused():
     model, optimizer = enter(protected := Protected(), Counting)
     optimizer.state[model[0].bias]["lock"] = threading.Lock()
     with pytest.raises(ConfigError, match=r"optimizer.state.model.0.bias.lock \(_thread.lock\)"):
-        protected.commit(1)
+        checkpoint_step(protected, 1)
 
 
 SHARDED = [torch.optim.Adagrad, kinds.Slow, kinds.Masters, kinds.ScaledAdam, kinds.ByteMomentum]
@@ -374,7 +378,7 @@ def train_on_meshes(rank: int) -> dict[str, tuple[list[str], list[str]]]:
                     old is new["sum"]
                     for old, new in zip(made, optimizer.state.values(), strict=False)
                 )
-                states = entries.state.live.snapshot(step + 1).states.values()
+                states = entries.state.live.committed.snapshot.states.values()
                 assert {type(local_tensor(tensor)) for tensor in states} == {torch.Tensor}
             point = entries.leave()
         found[kind.__name__] = refusals, notes
@@ -433,7 +437,7 @@ def join_two_stages(rank: int, has_tally: bool = False) -> list[list[float]]:
             for view in views[0]:
                 view[0] = 1 + rank
             optimizer.param_groups[0]["tally"] = rank * has_tally
-            entries.state.commit(1)
+            checkpoint_step(entries.state, 1)
         point = entries.leave()
     assert [param.grad is None for param in model.parameters()] == [True, False]
     return [[float(view[0]) for view in of_stage] for of_stage in views]

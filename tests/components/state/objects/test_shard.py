@@ -7,7 +7,11 @@ from torch import nn
 from resilient.adapter import Shard
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.state.committed_step import resumption
-from tests.components.state.writing import disk_of, with_disk
+from tests.components.state.writing import (
+    checkpoint_step,
+    persist,
+    with_disk,
+)
 
 
 class Engine(Shard):
@@ -29,6 +33,6 @@ def test_a_derived_parameter_that_lacks_a_change_is_suspected(derives_late, tmp_
         objects = {"engine": engine, "model": model}
         if not protected.protect(objects, resume_point=point, rank=0, world_size=1):
             model["pruned"].data[1], model["freed"].data = 0, torch.empty(0)
-            protected.commit(1)
-            disk_of(protected, tmp_path).persist(1, waits=True)
+            checkpoint_step(protected, 1)
+            persist(protected, tmp_path, waits=True)
     assert names == ([] if derives_late else ["model.pruned"])

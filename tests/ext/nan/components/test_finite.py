@@ -17,7 +17,7 @@ from resilient.ext.nan.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan
 from resilient.ext.nan.messages import NanSettings, Poison
 from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.storage.checkpoint_catalog import steps_in
-from tests.components.state.writing import disk_of
+from tests.components.state.writing import checkpoint_step, persist
 
 
 @pytest.mark.parametrize(
@@ -69,8 +69,7 @@ class Masked:
         for self.step in range(self.step + 1, self.step + 1 + num_steps):  # noqa: B020
             self.model[name].grad = torch.full((2,), gradient)
             self.optimizer.step()
-            self.state.commit(self.step)
-            self.state.memory.checkpoint()
+            checkpoint_step(self.state, self.step)
             self.state.context.wait_for_writer()
 
 
@@ -91,7 +90,7 @@ def test_a_rank_without_memory_for_a_copy_writes_no_poison(tmp_path):
     job = Masked()
     for gradient in 1.0, torch.nan:
         job.train(1, gradient=gradient)
-        disk_of(job.state, tmp_path).persist(job.step, keep=1)
+        persist(job.state, tmp_path, keep=1)
     assert steps_in(tmp_path) == [1] and job.state.extensions[PoisonCheck].refused == Poison(
         2, "model.w"
     )

@@ -24,6 +24,7 @@ from resilient.ext.script_checks.state import RestoreChecks
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from tests.components.ranks import run_ranks
 from tests.components.state.test_rank_state import commit, committed
+from tests.components.state.writing import checkpoint_step
 
 
 class Call:
@@ -210,7 +211,7 @@ def test_a_hook_after_protect_is_suspected_before_the_optimizer_unless_it_return
             model.register_forward_hook(lambda *_: None)
         optimizer.step()
         assert suspects == ["model.<hooks>"] * (point.step and not is_repeated)
-        protected.commit(point.step + 1)
+        checkpoint_step(protected, point.step + 1)
         protected.state_copies()
         protected.fields.detach(resets=True)
 

@@ -50,7 +50,16 @@ from resilient.ext.storage.messages import Persist
 from resilient.ext.storage.places import place_of
 from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
-from tests.components.state.writing import disk_of, part_of, scan, step_dir, with_disk, writer_of
+from tests.components.state.writing import (
+    checkpoint_step,
+    disk_of,
+    part_of,
+    persist,
+    scan,
+    step_dir,
+    with_disk,
+    writer_of,
+)
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
@@ -563,9 +572,9 @@ def train(protected, objects, first, last, directory=None, every=0):
         objects["model"](torch.randn(8, 4)).square().mean().backward()
         objects["optimizer"].step()
         objects["scheduler"].step()
-        protected.commit(step)
+        checkpoint_step(protected, step)
         if every and step % every == 0:
-            disk_of(protected, directory).persist(step)
+            persist(protected, directory)
     return objects
 
 
@@ -626,7 +635,7 @@ def test_persist_when_asked(tmp_path, monkeypatch):
         protected.rank_state._layout = 1, 3, 1
         train(protected, objects, 1, 3)
         torch.manual_seed(50 + rank)
-        protected.commit(3)
+        checkpoint_step(protected, 3)
         expected = bits(objects)
     for protected in ranks[:2]:
         assert protected.state_copies()[0] == StateCopy(3, "live")

@@ -11,7 +11,11 @@ from torch import nn
 from resilient.adapter import registry as adapters
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient_run.commands import tools
-from tests.components.state.writing import disk_of, with_disk
+from tests.components.state.writing import (
+    checkpoint_step,
+    persist,
+    with_disk,
+)
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 
 pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.slow]
@@ -37,8 +41,8 @@ def train_and_save(directory: Path, model: nn.Module, /, **objects: nn.Module) -
     state.protect(objects | {"optimizer": optimizer}, resume_point=point, rank=0, world_size=1)
     model(input_ids=TOKENS, labels=TOKENS).loss.backward()
     optimizer.step()
-    state.commit(1)
-    disk_of(state, directory).persist(1)
+    checkpoint_step(state, 1)
+    persist(state, directory)
 
 
 def export(*arguments: object) -> int:
