@@ -124,7 +124,7 @@ class Agent:
         with open(log, "wb") as output:
             fds = [output.fileno(), output.fileno(), theirs.fileno(), page.fd]
             run = "tests.components.harness:run_script"
-            environment = self.checkpoints(0) | environment  # the store also has the records
+            environment = self.checkpoints(1) | environment
             pid = self._warm.fork(run, [[str(script)]], fds, env=_with_injections(environment))
         theirs.close()
         self.workers.append(Worker(pid, ours, page, log))

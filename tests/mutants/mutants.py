@@ -47,35 +47,28 @@ GENERATORS = "tests/components/state/test_rng.py::"
 MIGRATION = "tests/unit/test_migration.py::"
 OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
-PROVISIONAL = "tests/components/loop/test_steps_provisional.py::"
 RANK_STATE = "tests/components/state/test_rank_state.py::"
 SAMPLERS = "tests/components/data/test_sampling.py::"
 SHARDED = "tests/components/state/test_protect_sharded.py::"
 STEPS = "tests/components/loop/test_steps.py::"
 STREAMS = "tests/components/data/test_stream.py::"
+VOTED = "tests/components/loop/test_checkpoints.py::"
 
 MUTANTS = {
     # ------------------------------------------------------------ the state
-    "a provisional commit overwrites the buffers of the step before": Mutant(
-        "resilient/core/state/committed_step/live.py",
-        old="gate = self._gate if self._open and self._open.before else None",
-        new="gate = None",
-        killer=PROVISIONAL
-        + "test_the_verdict_decides_with_which_step_a_survivor_continues[False-True]",
-    ),
     "the optimizer does not wait for the copy": Mutant(
         "resilient/core/state/committed_step/live.py",
-        old="context.wait_for_copies()",
-        new="pass",
+        old="self._context.wait_for_copies()\n        if self.keeps_copy:",
+        new="if self.keeps_copy:",
         killer=PROTECT + "test_the_optimizer_waits_for_the_copy_of_the_last_step",
     ),
     "a step does not mark the state as changed": Mutant(
         "resilient/core/state/committed_step/live.py",
-        old="committed.is_dirty = True\n\n    def _looks_for",
-        new="pass\n\n    def _looks_for",
+        old="committed.is_dirty = True\n\n    def _may_learn",
+        new="pass\n\n    def _may_learn",
         killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
     ),
-    "a survivor offers its step without a look": Mutant(
+    "a survivor offers its step without its checksum": Mutant(
         "resilient/core/state/committed.py",
         old="self.is_dirty = self.is_dirty or bool(self.written())",
         new="pass",
@@ -209,7 +202,7 @@ MUTANTS = {
         "resilient/core/state/moving/restore.py",
         old="if outline_of(data).num_sections <= num_sections",
         new="if True",
-        killer=PROTECT + "test_a_second_section_counts_only_if_some_rank_has_ended_it[True-False]",
+        killer=PROTECT + "test_a_section_counts_only_after_its_vote[True]",
     ),
     # ------------------------------------------------------------ other meshes and sizes
     "two heirs of a rank draw the same numbers": Mutant(
@@ -363,13 +356,63 @@ MUTANTS = {
         killer="tests/components/commands/test_export.py::"
         "test_different_parameters_with_one_place_are_refused[one name]",
     ),
-    # ------------------------------------------------------------ sparse commits and votes
-    "a step that has saved a file gets no checkpoint": Mutant(
-        "resilient/core/loop/sparse.py",
-        old="or self._saved_step > self._memory.newest_step",
+    # ------------------------------------------------------------ checkpoints and votes
+    "a copy is published without the vote": Mutant(
+        "resilient/core/loop/checkpoints.py",
+        old="        own = self._says() &",
+        new="        self._protected.confirm()\n        own = self._says() &",
+        killer=VOTED + "test_a_copy_does_not_count_if_its_vote_fails",
+    ),
+    "an open checkpoint is confirmed at job.commit()": Mutant(
+        "resilient/core/loop/checkpoints.py",
+        old="if not is_open:",
+        new="if True:",
+        killer=BODY
+        + "test_a_checkpoint_stays_open_until_the_optimizer_if_code_follows[commit_early]",
+    ),
+    "the state is not read again after a section": Mutant(
+        "resilient/core/loop/steps.py",
+        old="self.checkpoints.take(is_open=self.checkpoints.is_open)",
+        new="pass",
+        killer=VOTED + "test_a_section_takes_the_checkpoint_of_its_step_again",
+    ),
+    "an unconfirmed state is offered": Mutant(
+        "resilient/core/state/committed_step/sources.py",
+        old=" or not state.is_confirmed",
         new="",
-        killer="tests/jobs/recovery/faults/test_intervals.py::"
-        "test_a_fault_does_not_repeat_a_save_that_has_removed_a_file",
+        killer=PROTECT + "test_a_state_is_neither_offered_nor_copied_before_its_vote",
+    ),
+    "the replicas are not compared before a copy": Mutant(
+        "resilient/core/loop/checkpoints.py",
+        old=" or protected.replicas.digests_differ()",
+        new="",
+        killer=VOTED + "test_replicas_that_begin_to_differ_become_shards_before_their_copy",
+    ),
+    "a rank pauses without a checkpoint": Mutant(
+        "resilient/core/loop/checkpoints.py",
+        old="        # The flags of the devices are read",
+        new="        if _Says.PAUSE in self._says():\n"
+        "            self._context.client.abort(self._place.generation)\n"
+        "        # The flags of the devices are read",
+        killer=VOTED + "test_a_single_rank_pauses_at_a_checkpoint",
+    ),
+    "the end of a loop around job.commit() is not noticed": Mutant(
+        "resilient/core/loop/call.py",
+        old="steps.body.call_at_end(site, self._end_loop)",
+        new="pass",
+        killer=BODY + "test_the_last_checkpoint_lacks_what_the_code_after_the_loop_writes",
+    ),
+    "a confirmed state is copied without its checksum": Mutant(
+        "resilient/core/state/committed_step/memory.py",
+        old="self._is_restoring or committed.verify()",
+        new="True",
+        killer=PROTECT + "test_a_confirmed_state_is_copied_later_only_if_it_is_unchanged[True]",
+    ),
+    "a step gets its checkpoint before its section": Mutant(
+        "resilient/core/loop/steps.py",
+        old="        self._end_if_made()\n        if is_in_loop:",
+        new="        self.end_step()\n        if is_in_loop:",
+        killer=BODY + "test_the_step_of_a_section_counts_from_the_request_for_the_next_batch",
     ),
     "the step before a skipped one is only counted": Mutant(
         "resilient/ext/nan/skipping.py",
@@ -386,31 +429,11 @@ MUTANTS = {
     ),
     "a vote loses the flags of the ranks": Mutant(
         "resilient/core/loop/votes.py",
-        old="return flag | request",
-        new="return request",
+        old="return sum(bits)",
+        new="return 0",
         killer=STEPS + "test_each_host_hears_of_the_flag_and_the_place_of_one_rank[2]",
     ),
     # ------------------------------------------------------------ steps and epochs
-    "a step counts as finished during its section": Mutant(
-        "resilient/core/loop/steps.py",
-        old="self.body.go_on(self.step + self.is_made)",
-        new="pass",
-        killer=BODY + "test_the_step_of_a_section_is_finished_with_the_request_for_the_next_batch",
-    ),
-    "an abort within job.commit() skips the code after it": Mutant(
-        "resilient/core/loop/steps.py",
-        old="self.body.go_on(self.step + (always or self.is_made))",
-        new="pass",
-        killer=BODY
-        + "test_an_abort_within_the_commit_leaves_the_step_open_if_code_follows[commit_early]",
-    ),
-    "the record of an open step shows that a lost rank has finished it": Mutant(
-        "resilient/core/state/small_state/rank_state.py",
-        old="0 if of_all.was_open else ",
-        new="",
-        killer=BODY
-        + "test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open[commit_early-False]",
-    ),
     "a rank without its record gets new random numbers": Mutant(
         "resilient/core/state/small_state/rank_state.py",
         old="{*names, GENERATORS}",
@@ -419,9 +442,9 @@ MUTANTS = {
         + "test_all_ranks_go_back_for_a_loss_that_the_script_has_not_accepted[handled2]",
     ),
     "the ranks do not vote before the optimizer": Mutant(
-        "resilient/core/loop/optimizer_hooks.py",
-        old="\n        steps.vote_for_step(optimizer, is_gated=is_gated, may_pause=may_pause)",
-        new="",
+        "resilient/core/loop/steps.py",
+        old=" or self.checkpoints.step == step\n        if is_due or not self._is_on_cpu:",
+        new="\n        if False:",
         killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
     ),
     "the code before the batches changes the modules twice": Mutant(
@@ -431,7 +454,7 @@ MUTANTS = {
         killer=STEPS + "test_the_code_before_the_batches_changes_the_model_only_once",
     ),
     "a task that is done runs again after a fault": Mutant(
-        "resilient/core/loop/sections.py",
+        "resilient/core/loop/tasks.py",
         old="self._done = dict(state)",
         new="self._done = {}",
         killer=BODY + "test_a_task_that_is_done_does_not_run_again_after_a_fault",

@@ -19,7 +19,7 @@ from resilient.ext.exact.loading import exact_options
 class Hooks:
     """Takes the place of the job for a protected loader, and records what it is told."""
 
-    protected = trains = True
+    protected = trains = expects_checkpoint = True
     has_unused_batch = is_after_batches = has_peers = is_tentative = is_accepted = may_join = False
     is_last_epoch = False
     step = way = 0

@@ -139,7 +139,7 @@ def skip_early(job: resilient.Job, seen: list[str]) -> None:
 
 
 @pytest.mark.parametrize("end", [commit_last, commit_early, skip_early])
-def test_a_checkpoint_stays_open_until_the_next_optimizer_step_if_code_follows(end):
+def test_a_checkpoint_stays_open_until_the_optimizer_if_code_follows(end):
     process, seen = Process(), []
     with process.enter() as job:
         model, optimizer = protect(job)

@@ -112,19 +112,24 @@ def test_a_section_takes_the_checkpoint_of_its_step_again():
             assert (rank.job.step, training.losses[3:]) == (3, [-1.0])
 
 
-def pause_one_rank(number: int) -> tuple[list[int], int]:
-    rank = Rank(1000, number, 2)
+def pause_one_rank(number: int, world_size: int) -> tuple[list[int], int]:
+    rank = Rank(1000, number, world_size)
     client = rank.context.client
     client.abort = lambda _: rank.abort()
-    with suppress(Interrupted), rank.enter_with(Training()):
-        rank.train_until(33)
-        client.paused_generation = 0 if number else -1
-        rank.train_until(63)
-    return rank.steps_offered(), rank.context.step
+    with closing(rank):
+        with suppress(Interrupted), rank.enter_with(Training()):
+            rank.train_until(33)
+            client.paused_generation = 0 if number == world_size - 1 else -1
+            rank.train_until(63)
+        return rank.steps_offered(), rank.context.step
+
+
+def test_a_single_rank_pauses_at_a_checkpoint():
+    assert pause_one_rank(0, 1) == ([34], 34)
 
 
 def test_all_ranks_pause_at_a_checkpoint_if_one_is_asked_to(tmp_path):
-    first, second = run_ranks(tmp_path, 2, pause_one_rank)
+    first, second = run_ranks(tmp_path, 2, pause_one_rank, 2)
     assert first == second == ([first[1]], first[1]) and first[1] < 63
 
 

@@ -77,10 +77,8 @@ def finish(
 
 
 def resume_point_of(reports: list[ev.WorkerInterrupted], ranks: list[Worker], new: list[Worker]):
-    """As the coordinator does: the newest step that all have finished, and who holds it."""
-    steps = {state_copy.step for report in reports for state_copy in report.state_copies}
-    finished = min(report.finished_step for report in reports)
-    step = max((step for step in steps if step <= finished), default=min(steps))
+    """As the coordinator does: the newest checkpoint, and who holds it."""
+    step = max(state_copy.step for report in reports for state_copy in report.state_copies)
     source_ranks = [
         new.index(worker)
         for worker, report in zip(ranks, reports, strict=True)
