@@ -37,7 +37,7 @@ of each that is inside on these nodes (on all, if none is named).
     obtained n0                  the node has the code of the update; "not": it cannot get it
     drain 15 node=n1 unfit       the node leaves because of a health check
     held n1                      the node keeps a signal from its script
-    kept w0                      this heir has answered; copy=: with a further copy
+    kept w0                      this receiver has answered; copy=: with a further copy
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
     exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
@@ -320,9 +320,9 @@ def show_effect(effect: ev.Effect) -> str:
             return f"update {update.code}: {update.stage.value}" + ", held up" * bool(
                 update.obstacle
             )
-        case ev.GiveState(worker, bequest):
-            what = "step" if bequest.has_shards else "small state of step"
-            return f"give {show_worker(worker)}: {what} {bequest.resume_point.step}"
+        case ev.GiveState(worker, hand_over):
+            what = "step" if hand_over.has_shards else "small state of step"
+            return f"give {show_worker(worker)}: {what} {hand_over.resume_point.step}"
         case ev.KeepState(worker, _, donors):
             return f"keep {show_worker(worker)}: from {' '.join(f'w{number}' for number in donors)}"
         case ev.NotifyScripts(nodes):

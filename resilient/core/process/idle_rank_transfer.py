@@ -7,8 +7,8 @@ memory of its node. For the transfer, the two processes create a process group o
 store of the generation.
 
 A node that leaves cannot wait for the next generation. Its workers give their state to waiting ones
-in the same way (`bequeath` and `inherit`). No abort reaches such a transfer, so it runs in a
-thread, which the worker leaves behind as soon as it has another order.
+in the same way (`hand_over_state` and `keep_state`). No abort reaches such a transfer, so it runs
+in a thread, which the worker leaves behind as soon as it has another order.
 """
 
 import threading
@@ -106,26 +106,26 @@ def take(store: dist.Store, donor: int, state: Protected, check: _Check) -> None
 # ---------------------------------------------------------------- between two generations
 
 
-def bequeath(order: ev.GiveState, state: Protected, has_order: Callable[[], bool]) -> None:
+def hand_over_state(order: ev.GiveState, state: Protected, has_order: Callable[[], bool]) -> None:
     """Send the state of this worker, whose node leaves.
 
     Raises:
         RuntimeError, Interrupted: the transfer has failed, or was given up.
     """
-    bequest = order.bequest
-    parts = state.parts_of(bequest.resume_point) if bequest.has_shards else []
-    records = _records_of(state, bequest.resume_point.step)
+    hand_over = order.hand_over
+    parts = state.parts_of(hand_over.resume_point) if hand_over.has_shards else []
+    records = _records_of(state, hand_over.resume_point.step)
 
     def send(check: _Check) -> None:
-        store = _store_of(bequest, order.worker.number, check)
+        store = _store_of(hand_over, order.worker.number, check)
         store.set("bytes", str(sum(its.nbytes for part in parts for its in part.tensors.values())))
         wanted = parts if int(store.get("fits")) else []
-        _send(_pair(store, 0, state, bequest.timeout_s), [*wanted, records], check)
+        _send(_pair(store, 0, state, hand_over.timeout_s), [*wanted, records], check)
 
-    _run_aside(send, bequest, has_order)
+    _run_aside(send, hand_over, has_order)
 
 
-def inherit(order: ev.KeepState, state: Protected, has_order: Callable[[], bool]) -> None:
+def keep_state(order: ev.KeepState, state: Protected, has_order: Callable[[], bool]) -> None:
     """Receive the state of workers whose nodes leave. Shards for which this node has no memory are
     left out.
 
@@ -137,29 +137,29 @@ def inherit(order: ev.KeepState, state: Protected, has_order: Callable[[], bool]
 
     def receive(check: _Check) -> None:
         for donor in order.donors:
-            store = _store_of(order.bequest, donor, check)
+            store = _store_of(order.hand_over, donor, check)
             store.set("fits", str(int(int(store.get("bytes")) <= room_bytes)))
-            received.append(_receive(_pair(store, 1, state, order.bequest.timeout_s)))
+            received.append(_receive(_pair(store, 1, state, order.hand_over.timeout_s)))
 
     try:
-        _run_aside(receive, order.bequest, has_order)
+        _run_aside(receive, order.hand_over, has_order)
     finally:
         for parts in received.copy():
             _borrow(state, parts)
 
 
-def _store_of(bequest: ev.Bequest, donor: int, check: _Check) -> dist.Store:
-    store = groups.connect(*bequest.store, check)
-    store.set_timeout(timedelta(seconds=bequest.timeout_s))
-    return dist.PrefixStore(f"resilient/bequest{bequest.number}/{donor}", store)
+def _store_of(hand_over: ev.HandOver, donor: int, check: _Check) -> dist.Store:
+    store = groups.connect(*hand_over.store, check)
+    store.set_timeout(timedelta(seconds=hand_over.timeout_s))
+    return dist.PrefixStore(f"resilient/hand-over{hand_over.number}/{donor}", store)
 
 
 def _run_aside(
-    transfer: Callable[[_Check], None], bequest: ev.Bequest, has_order: Callable[[], bool]
+    transfer: Callable[[_Check], None], hand_over: ev.HandOver, has_order: Callable[[], bool]
 ) -> None:
     """Run a transfer in a thread, until it ends, its time is over, or the worker has an order."""
     done: Future[None] = Future()
-    is_given_up, until_s = threading.Event(), time.monotonic() + bequest.timeout_s
+    is_given_up, until_s = threading.Event(), time.monotonic() + hand_over.timeout_s
 
     def check() -> None:
         if is_given_up.is_set():  # the next generation may already have changed the tensors
@@ -172,7 +172,7 @@ def _run_aside(
         except (Exception, Interrupted) as error:
             done.set_exception(error)
 
-    threading.Thread(target=run, name="resilient-bequest", daemon=True).start()
+    threading.Thread(target=run, name="resilient-hand-over", daemon=True).start()
     while not wait([done], _POLL_S).done:
         if has_order() or time.monotonic() > until_s:
             is_given_up.set()

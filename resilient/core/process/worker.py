@@ -225,15 +225,15 @@ class WorkerLoop:
         client, state = self._client, self.context.protected
         try:
             if isinstance(order, ev.GiveState):
-                idle_rank_transfer.bequeath(order, state, client.has_order)
+                idle_rank_transfer.hand_over_state(order, state, client.has_order)
             else:
-                idle_rank_transfer.inherit(order, state, client.has_order)
+                idle_rank_transfer.keep_state(order, state, client.has_order)
         except (RuntimeError, Interrupted, ResilientError) as error:
             if not client.has_order():
                 say(f"the state of a node that leaves was not handed over: {error}")
         if isinstance(order, ev.KeepState):
             copies, _ = state.sources.describe()
-            client.send(ev.StateKept(wire.SELF, order.bequest.generation, copies))
+            client.send(ev.StateKept(wire.SELF, order.hand_over.generation, copies))
 
     # ------------------------------------------------------------ the end of the job
 

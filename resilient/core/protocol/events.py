@@ -493,12 +493,12 @@ class WorkerOrder(Effect, frozen=True):
         return [(self.worker.node, self)]
 
 
-class Bequest(Struct, frozen=True):
+class HandOver(Struct, frozen=True):
     """The state that the workers of leaving nodes give to other workers between two generations.
 
     Attributes:
         generation: the one that has ended.
-        number: differs between two bequests of a worker after that generation.
+        number: differs between two hand-overs of a worker after that generation.
         store: (host, port) of the TCPStore at which each pair meets.
         resume_point: names the version of the state.
         has_shards: False: the others lack only the small state of the ranks.
@@ -516,7 +516,7 @@ class Bequest(Struct, frozen=True):
 class GiveState(WorkerOrder, FromAgent, frozen=True):
     """Let this waiting worker send its state to the one that names it in KeepState."""
 
-    bequest: Bequest
+    hand_over: HandOver = field(name="bequest")
 
 
 class KeepState(WorkerOrder, FromAgent, frozen=True):
@@ -528,7 +528,7 @@ class KeepState(WorkerOrder, FromAgent, frozen=True):
         num_on_node: the number of donors whose state goes to this node.
     """
 
-    bequest: Bequest
+    hand_over: HandOver = field(name="bequest")
     donors: tuple[int, ...]
     num_on_node: int
 

@@ -449,8 +449,7 @@ class ResumePoint(Struct, frozen=True):
         first_generation: the copies that older generations have made of this version are of a
             branch that the job has given up.
         precautions: for the steps after this one.
-        setbacks: those up to this return, from which the ranks choose the interval of their copies.
-        faults: the same for all faults, from which the ranks choose how often they commit.
+        faults: those up to this return, from which the ranks choose the interval of their copies.
         unreported: old ranks that may not have finished this step. Their records must show it.
     """
 
@@ -465,7 +464,6 @@ class ResumePoint(Struct, frozen=True):
     report_step: int = 0
     first_generation: int = -1
     precautions: Precautions = Precautions()
-    setbacks: Setbacks = Setbacks()
     unreported: Spans = ()
     faults: Setbacks = Setbacks()
     extras: installed.Extras = ()

@@ -17,40 +17,40 @@ class Notices:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._given: dict[tuple[int, int, int], tuple[Process, ev.Bequest]] = {}
+        self._given: dict[tuple[int, int, int], tuple[Process, ev.HandOver]] = {}
         self.has_come = False
 
     def give(self, donor: Process, order: ev.GiveState) -> None:
-        self._given[order.bequest.generation, order.bequest.number, donor.worker.number] = (
+        self._given[order.hand_over.generation, order.hand_over.number, donor.worker.number] = (
             donor,
-            order.bequest,
+            order.hand_over,
         )
 
-    def keep(self, heir: Process, order: ev.KeepState) -> None:
-        cluster, generation = self._cluster, order.bequest.generation
-        missing, until_s = set(order.donors), cluster.timeline.now_s + order.bequest.timeout_s
+    def keep(self, receiver: Process, order: ev.KeepState) -> None:
+        cluster, generation = self._cluster, order.hand_over.generation
+        missing, until_s = set(order.donors), cluster.timeline.now_s + order.hand_over.timeout_s
 
         def receive() -> None:
-            is_waiting = heir.requested_generation <= generation
+            is_waiting = receiver.requested_generation <= generation
             for number in sorted(missing) if is_waiting else ():
-                if (key := (generation, order.bequest.number, number)) in self._given:
-                    donor, bequest = self._given[key]
+                if (key := (generation, order.hand_over.number, number)) in self._given:
+                    donor, hand_over = self._given[key]
                     if donor.acts and cluster.network.can_train(
-                        donor.worker.node, heir.worker.node
+                        donor.worker.node, receiver.worker.node
                     ):
-                        self._transfer(donor, heir, bequest)
+                        self._transfer(donor, receiver, hand_over)
                         missing.remove(number)
             if missing and is_waiting and cluster.timeline.now_s < until_s:
-                heir.later(POLL_S, receive)
-            elif not heir.inside:
-                heir.say(ev.StateKept(heir.worker, generation, heir.state_copies()))
+                receiver.later(POLL_S, receive)
+            elif not receiver.inside:
+                receiver.say(ev.StateKept(receiver.worker, generation, receiver.state_copies()))
 
-        heir.later(cluster.rng.choice([0.1, 0.1, 3.0]), receive)
+        receiver.later(cluster.rng.choice([0.1, 0.1, 3.0]), receive)
 
-    def _transfer(self, donor: Process, heir: Process, bequest: ev.Bequest) -> None:
-        for label, copy in donor.readable().items() if bequest.has_shards else ():
-            if bequest.resume_point.is_in(label):
-                heir.inherited.append(copy)
+    def _transfer(self, donor: Process, receiver: Process, hand_over: ev.HandOver) -> None:
+        for label, copy in donor.readable().items() if hand_over.has_shards else ():
+            if hand_over.resume_point.is_in(label):
+                receiver.inherited.append(copy)
 
     def on_change(self, change: ch.Change) -> None:
         cluster = self._cluster

@@ -605,9 +605,9 @@ def inventories(world: World) -> list[ev.NodeJoined]:
     return found
 
 
-def test_only_returns_to_a_memory_checkpoint_are_counted_also_by_a_new_leader() -> None:
+def test_faults_in_new_steps_are_counted_also_by_a_new_leader() -> None:
     world = World(2, Parallel(shard_data=True), Config(num_spares=0, time_between_faults_s=9))
-    # The second fault hits the repeated steps, and the third one repeats no step.
+    # The second fault hits the repeated steps.
     for step, copied_step in (50, 40), (45, 42), (60, 60), (90, 70):
         known = Published(world.plan, {}, world.state.incarnations, failover.archive(world.state))
         world.begin(step)
@@ -619,7 +619,7 @@ def test_only_returns_to_a_memory_checkpoint_are_counted_also_by_a_new_leader() 
         world.die("a/1")
         world.out(step, world.own)
         assert world.plan.resume_point.step == copied_step
-    assert world.plan.resume_point.setbacks == Setbacks((50, 90), 0, 9)
+    assert world.plan.resume_point.faults == Setbacks((50, 60, 90), 0, 9)
 
 
 def test_a_new_leader_knows_the_mesh() -> None:

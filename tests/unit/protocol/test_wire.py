@@ -61,7 +61,7 @@ STATE_COPIES = (StateCopy(40, "live"), StateCopy(39, "copy"))
 ERROR = ErrorInfo("builtins.ValueError", "train.py:7 in main", "Traceback ...")
 RESUME_POINT = ResumePoint.in_memory(40, (0, 2))
 
-BEQUEST = ev.Bequest(1, 0, ("h", 1), ResumePoint(ResumeKind.MEMORY, 40), True, 30.0)
+HAND_OVER = ev.HandOver(1, 0, ("h", 1), ResumePoint(ResumeKind.MEMORY, 40), True, 30.0)
 FROM_WORKER: list[wire.Message] = [
     ev.StateKept(wire.SELF, 1, (StateCopy(40),)),
     ev.ScriptStepped(wire.SELF, 5, 1.5),
@@ -118,8 +118,8 @@ FROM_AGENT: list[wire.Message] = [
     wire.FindCollective(),
     MayPersist(False),
     ClaimStatus(7, False, "another job uses it"),
-    ev.GiveState(wire.SELF, BEQUEST),
-    ev.KeepState(wire.SELF, BEQUEST, (3, 4), 2),
+    ev.GiveState(wire.SELF, HAND_OVER),
+    ev.KeepState(wire.SELF, HAND_OVER, (3, 4), 2),
     wire.StopNotice(15),
     wire.Import(("transformers",)),
     wire.ReturnFromMain(),
@@ -245,8 +245,8 @@ EFFECTS: list[ev.Effect] = [
     ev.ExcludeSlot(Slot("n0", 0), "why"),
     DistrustCheck("disk", ("n0", "n1")),
     Persist(Worker("n0", 0), 40, (StateCopy(40),)),
-    ev.GiveState(Worker("n0", 0), BEQUEST),
-    ev.KeepState(Worker("n0", 0), BEQUEST, (3, 4), 2),
+    ev.GiveState(Worker("n0", 0), HAND_OVER),
+    ev.KeepState(Worker("n0", 0), HAND_OVER, (3, 4), 2),
     ev.NotifyScripts(("n0", "n1")),
     ScanCheckpoints(Worker("n0", 0)),
     ev.Close((Worker("n0", 0),)),

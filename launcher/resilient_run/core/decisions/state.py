@@ -353,8 +353,8 @@ class RecoveryState(Struct, frozen=True):
         stacks: the stacks of the ranks, which were read because of a fault.
         are_workers_late: the replacements have had their time, although other waits came between.
         signalled: the nodes that leave after a signal or a notice, including those that have left.
-        bequests: their workers that were told to give state to others, each with `has_shards`.
-        heirs, heirs_by_s: the workers that still receive such state, and their time limit.
+        senders: their workers that were told to give state to others, each with `has_shards`.
+        receivers, receivers_by_s: the workers that still receive such state, and their time limit.
         saves_s: when a job that waits for nodes will try to save its state. None: not planned yet.
     """
 
@@ -362,9 +362,9 @@ class RecoveryState(Struct, frozen=True):
     stacks: tuple[RankStack, ...] = ()
     are_workers_late: bool = False
     signalled: frozenset[str] = frozenset()
-    bequests: frozenset[tuple[Worker, bool]] = frozenset()
-    heirs: frozenset[Worker] = frozenset()
-    heirs_by_s: float = -inf
+    senders: frozenset[tuple[Worker, bool]] = frozenset()
+    receivers: frozenset[Worker] = frozenset()
+    receivers_by_s: float = -inf
     saves_s: tuple[float, ...] | None = None
     extras: tuple[Extra[Any], ...] = ()
 

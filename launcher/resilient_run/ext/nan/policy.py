@@ -188,7 +188,7 @@ class NanPolicy(Policy):
         assert state.plan is not None
         spike = history.roll_back.spike if history.roll_back else None
         if spike is not None and state.resumed_from:  # more frequent copies would not have helped
-            plan = with_resume_point(plan, setbacks=state.plan.resume_point.setbacks)
+            plan = with_resume_point(plan, faults=state.plan.resume_point.faults)
         plan = with_resume_point(
             plan,
             precautions=replace(

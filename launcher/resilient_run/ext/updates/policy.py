@@ -166,7 +166,7 @@ class UpdatesPolicy(Policy):
         last, code = draft.state.plan.resume_point, _chosen_code(draft.state, plan)
         if UpdatePoint.of(last).probation is not None:
             # More frequent copies would not shorten this return.
-            plan = with_resume_point(plan, setbacks=last.setbacks)
+            plan = with_resume_point(plan, faults=last.faults)
         draft.update(CodeHistory, code=code)
         plan, change = adapt(draft.state, RunsCode.update(plan, code=code))
         draft.update(CodeChoice, first_code={}, change=change)

@@ -13,7 +13,7 @@ If all nodes are lost at once, only the next resume point shows whether the job 
 
 from msgspec.structs import replace
 
-from resilient.core.protocol.model import FaultKind, ResumeKind, ResumePoint
+from resilient.core.protocol.model import FaultKind, ResumePoint
 from resilient.core.protocol.setbacks import Setbacks
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
@@ -71,26 +71,12 @@ def num_total_losses(state: JobState, next_step: int) -> int:
     return state.num_total_losses + (_may_be_ahead(state) and not state.has_own_checkpoints)
 
 
-def setbacks(state: JobState, point: ResumePoint) -> Setbacks:
-    """Return the setbacks for a plan that continues from this point.
-
-    A return counts only if more frequent copies would have shortened it. So a return to the disk
-    does not count, and neither does a fault in repeated steps. A policy takes back its own returns.
-    """
-    assert state.plan is not None
-    last = state.plan.resume_point
-    if not state.resumed_from:
-        return Setbacks((), point.step, state.config.time_between_faults_s)
-    # A dead rank may have been one step ahead of its replicas.
-    repeats = point.kind is ResumeKind.MEMORY and point.step < state.committed_step - 1
-    if repeats and has_new_step(state):
-        return last.setbacks.with_one_at(state.committed_step)
-    return last.setbacks
-
-
 def faults(state: JobState, point: ResumePoint) -> Setbacks:
-    """Return the faults for a plan that continues from this point. With sparse commits, each of
-    them would be a setback. A pause is none, and neither is a fault in repeated steps."""
+    """Return the faults for a plan that continues from this point.
+
+    A pause is none, and neither is a fault in repeated steps. A policy takes back those whose
+    return more frequent checkpoints would not have shortened.
+    """
     assert state.plan is not None
     last = state.plan.resume_point.faults
     if not state.resumed_from:

@@ -3,15 +3,16 @@
 A node with a notice has seconds, and its replacement may need minutes. So the job does not keep the
 node for the plan. It does the following, with the most valuable thing first:
 
-1. The workers of the node give the shards that no other node has to waiting workers, their *heirs*.
-   The small state of a rank is also on the next node. It goes to an heir if this node leaves, too.
+1. The workers of the node hand over the shards that no other node has to waiting workers.
+   The small state of a rank is also on the next node. It is handed over if this node leaves, too.
 2. A job that lacks nodes saves its state, because the other nodes may be preempted soon. If its
    nodes have vanished without a notice, it waits a little first, because a write delays the plan.
 3. The node is released, if the job has its newest step without it. Otherwise it stays as a donor
    for as long as it can.
 
-None of this has a wait of its own, except that a plan waits for the heirs. The coordinator comes
-here only in a recovery that has `signalled` nodes or lacks nodes, so most jobs never import this.
+None of this has a wait of its own, except that a plan waits for the receivers. The coordinator
+comes here only in a recovery that has `signalled` nodes or lacks nodes, so most jobs never import
+this.
 """
 
 from collections import Counter
@@ -50,7 +51,7 @@ SAVE_DELAY_S = 60.0
 NUM_SAVES = 3
 
 
-class _Estate(NamedTuple):
+class _NewestState(NamedTuple):
     """The newest state of the job, and what the nodes that stay lack of it.
 
     Attributes:
@@ -70,12 +71,12 @@ def advance(draft: DecisionDraft) -> None:
         return
     if state.phase not in (Phase.FORMING, Phase.COLLECTING) or state.waits_for(*_SHORT_WAITS):
         return
-    estate = _estate_of(state)
-    if _has_heirs(draft) or (estate is not None and not _bequeath(draft, estate)):
+    newest = _newest_state(state)
+    if _has_receivers(draft) or (newest is not None and not _hand_over(draft, newest)):
         return
-    if estate is not None and state.waits_for(WaitKind.NODES) and _begin_to_save(draft):
+    if newest is not None and state.waits_for(WaitKind.NODES) and _begin_to_save(draft):
         return
-    if estate is None or estate.is_complete:
+    if newest is None or newest.is_complete:
         returning = {w.node for w, known in state.unranked.items() if known.status in INSIDE}
         release(draft, sorted(_leaving(state) - returning))
 
@@ -102,19 +103,19 @@ def _begin_to_save(draft: DecisionDraft) -> bool:
 
 
 def delays_plan(draft: DecisionDraft, plan: Plan) -> bool:
-    """Take over with the wait for the heirs. The donors of a plan give shards, but the small state
-    of a rank only gets to its replacement in this way."""
+    """Take over with the wait for the receivers. The donors of a plan give shards, but the small
+    state of a rank only gets to its replacement in this way."""
     state = draft.state
     if state.phase is not Phase.COLLECTING:
         return False
     point = plan.resume_point
     needs_records = plan.world_size == num_ranks(state) and point.kind is ResumeKind.MEMORY
-    if needs_records and not _has_heirs(draft):
-        _bequeath(draft, _Estate(point, [], is_complete=True), plan)
-    if not _has_heirs(draft):
+    if needs_records and not _has_receivers(draft):
+        _hand_over(draft, _NewestState(point, [], is_complete=True), plan)
+    if not _has_receivers(draft):
         return False
     text = f"{describe_nodes(_leaving(state))} to hand over the state"
-    draft.set(wait=Wait(WaitKind.HAND_OVER, text, draft.state.recovery.heirs_by_s))
+    draft.set(wait=Wait(WaitKind.HAND_OVER, text, draft.state.recovery.receivers_by_s))
     return True
 
 
@@ -122,16 +123,16 @@ def _leaving(state: JobState) -> frozenset[str]:
     return state.records.preempted & state.records.leaving
 
 
-def _has_heirs(draft: DecisionDraft) -> bool:
+def _has_receivers(draft: DecisionDraft) -> bool:
     """Return whether state is on its way to a living worker, and can still arrive."""
     state, recovery = draft.state, draft.state.recovery
-    nodes = {donor.node for donor, _ in recovery.bequests}
-    if draft.now_s >= recovery.heirs_by_s or nodes.isdisjoint(_leaving(state)):
+    nodes = {donor.node for donor, _ in recovery.senders}
+    if draft.now_s >= recovery.receivers_by_s or nodes.isdisjoint(_leaving(state)):
         return False
-    return bool(state.living_among(recovery.heirs))
+    return bool(state.living_among(recovery.receivers))
 
 
-def _estate_of(state: JobState) -> _Estate | None:
+def _newest_state(state: JobState) -> _NewestState | None:
     """Return the newest state. None: no memory has a newer one than the disk."""
     assert state.plan is not None
     gone, leaving = state.records.leaving - state.records.drained, _leaving(state)
@@ -157,10 +158,10 @@ def _estate_of(state: JobState) -> _Estate | None:
     )
     lacking = whole.holders(unless_up_to=first - 1)
     # If a donor has failed, a replica may still succeed.
-    untried = {w for w, _ in offers if w is not None and (w, True) not in state.recovery.bequests}
+    untried = {w for w, _ in offers if w is not None and (w, True) not in state.recovery.senders}
     of_shards = ((offers[index - first][0] for index in holders) for holders in lacking.values())
     donors = {next(filter(untried.__contains__, workers), None) for workers in of_shards}
-    return _Estate(point, sorted(filter(None, donors)), is_complete=not lacking)
+    return _NewestState(point, sorted(filter(None, donors)), is_complete=not lacking)
 
 
 def _waiting_on(state: JobState, nodes: Set[str]) -> list[Worker]:
@@ -181,7 +182,7 @@ def _with_last_records(state: JobState) -> list[Worker]:
     ]
 
 
-def _heirs_among(workers: Sequence[Worker]) -> list[Worker]:
+def _receivers_among(workers: Sequence[Worker]) -> list[Worker]:
     """Return these workers in an order that spreads the state over their nodes."""
     by_node: dict[str, list[Worker]] = {}
     for worker in workers:
@@ -189,7 +190,7 @@ def _heirs_among(workers: Sequence[Worker]) -> list[Worker]:
     return list(filter(None, chain.from_iterable(zip_longest(*by_node.values()))))
 
 
-def _bequeath(draft: DecisionDraft, estate: _Estate, plan: Plan | None = None) -> bool:
+def _hand_over(draft: DecisionDraft, newest: _NewestState, plan: Plan | None = None) -> bool:
     """Let the workers give their state away that have not tried it. Return whether none does.
 
     Args:
@@ -197,10 +198,10 @@ def _bequeath(draft: DecisionDraft, estate: _Estate, plan: Plan | None = None) -
     """
     state = draft.state
     assert state.plan is not None
-    earlier = state.recovery.bequests
+    earlier = state.recovery.senders
     giving = {worker.node for worker, _ in (*earlier, *(plan.donors if plan else ()))}
     donors = dict.fromkeys((w for w in _with_last_records(state) if w.node not in giving), False)
-    donors |= dict.fromkeys(estate.donors, True)
+    donors |= dict.fromkeys(newest.donors, True)
     if not donors:
         return True
     usable = state.nodes.keys() - state.barred_nodes - {slot.node for slot in state.excluded}
@@ -208,25 +209,31 @@ def _bequeath(draft: DecisionDraft, estate: _Estate, plan: Plan | None = None) -
     if plan is not None:
         waiting = [worker for worker in waiting if plan.rank_of(worker) is not None]
     # A spare may get no rank, and then its copy would have to move once more.
-    heirs = _heirs_among([w for w, k in state.living_among(waiting).items() if k.slot is not None])
-    if not heirs or (store := state.stores.get(state.plan.generation + 1)) is None:
+    receivers = _receivers_among(
+        [w for w, k in state.living_among(waiting).items() if k.slot is not None]
+    )
+    if not receivers or (store := state.stores.get(state.plan.generation + 1)) is None:
         return True
     nodes = {worker.node for worker in donors}
     left_s = (
         state.node_drains[node].by_s - draft.now_s for node in nodes & state.node_drains.keys()
     )
     timeout_s = max([state.config.grace_s, *left_s])
-    bequest = ev.Bequest(state.plan.generation, len(earlier), store, estate.point, False, timeout_s)
-    of_heir: dict[Worker, list[int]] = {}
-    for donor, heir in zip(sorted(donors), cycle(heirs)):
-        draft.do(ev.GiveState(donor, replace(bequest, has_shards=donors[donor])))
-        of_heir.setdefault(heir, []).append(donor.number)
-    on_node = Counter(heir.node for heir, numbers in of_heir.items() for _ in numbers)
-    draft.do(*(ev.KeepState(w, bequest, tuple(its), on_node[w.node]) for w, its in of_heir.items()))
-    draft.set_recovery(
-        bequests=earlier.union(donors.items()),
-        heirs=frozenset(of_heir),
-        heirs_by_s=draft.now_s + timeout_s,
+    hand_over = ev.HandOver(
+        state.plan.generation, len(earlier), store, newest.point, False, timeout_s
     )
-    draft.why(f"{describe_nodes(nodes)} must hand over step {estate.point.step} at once")
+    of_receiver: dict[Worker, list[int]] = {}
+    for donor, receiver in zip(sorted(donors), cycle(receivers)):
+        draft.do(ev.GiveState(donor, replace(hand_over, has_shards=donors[donor])))
+        of_receiver.setdefault(receiver, []).append(donor.number)
+    on_node = Counter(receiver.node for receiver, numbers in of_receiver.items() for _ in numbers)
+    draft.do(
+        *(ev.KeepState(w, hand_over, tuple(its), on_node[w.node]) for w, its in of_receiver.items())
+    )
+    draft.set_recovery(
+        senders=earlier.union(donors.items()),
+        receivers=frozenset(of_receiver),
+        receivers_by_s=draft.now_s + timeout_s,
+    )
+    draft.why(f"{describe_nodes(nodes)} must hand over step {newest.point.step} at once")
     return False

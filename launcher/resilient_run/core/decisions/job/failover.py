@@ -214,7 +214,7 @@ def _see_departures(draft: DecisionDraft, plan: Plan, nodes: set[str]) -> None:
 
 
 def _with_inherited_copies(backlog: Sequence[ev.Event]) -> tuple[ev.Event, ...]:
-    """Return the backlog in which each heir leaves its generation with all copies that it has now.
+    """Return the backlog in which each receiver of a hand-over leaves with the copies it has now.
     The report of the last rank can lead to the next plan."""
     kept = {(e.worker, e.generation): e for e in backlog if isinstance(e, ev.StateKept)}
     return tuple(

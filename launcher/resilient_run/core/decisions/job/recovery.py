@@ -655,7 +655,6 @@ def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
     return replace(
         point,
         is_start=0 < point.step <= first_step,
-        setbacks=progress.setbacks(state, point),
         faults=progress.faults(state, point),
         first_generation=state.first_generation_of(point.version),
         unreported=completion.unreported_ranks(state, point),

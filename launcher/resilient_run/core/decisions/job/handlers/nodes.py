@@ -55,13 +55,13 @@ def _note_place(draft: DecisionDraft, event: ev.NodeJoined) -> None:
 
 
 def on_state_kept(draft: DecisionDraft, event: ev.StateKept) -> None:
-    """Note the copies that an heir has now."""
+    """Note the copies that a receiver has now."""
     state = draft.state
     known = state.worker(event.worker)
     if known is not None and known.status not in INSIDE and state.is_current(event.generation):
         copies = draft.usable(event.state_copies, event.generation)
         draft.change(event.worker, status=known.status, state_copies=copies)
-        draft.set_recovery(heirs=state.recovery.heirs - {event.worker})
+        draft.set_recovery(receivers=state.recovery.receivers - {event.worker})
 
 
 def on_node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
