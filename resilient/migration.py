@@ -154,7 +154,9 @@ def with_version(struct: msgspec.Struct) -> dict[str, Any]:
 
 def journal_line(line: bytes) -> bytes:
     """Migrate a line of a journal that cannot be decoded. Version 4 has had several forms."""
-    value = msgspec.json.decode(line.replace(b'"source":"arena"', b'"source":"copy"'))
+    for gone in b'"source":"arena"', b'"source":"prepared"':
+        line = line.replace(gone, b'"source":"copy"')
+    value = msgspec.json.decode(line)
     for message in (value["event"], *value["effects"]):
         if message["type"] in ("ReleaseRequested", "AnswerRelease"):
             message.setdefault("command", 0)

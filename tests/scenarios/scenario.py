@@ -74,7 +74,7 @@ of each that is inside on these nodes (on all, if none is named).
     failed w0 mismatch step=36   the states of the replicas differ
     failed w0 way=1 step=36      a kept loader needs this way
     failed w0 lost=2 step=36     no node has the record of rank 2 at this step
-    failed w0 section step=36    the body of the loop went on after this commit; also for the others
+    exited w0 -11 section        it has crashed in a section
     failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
     failed w0 recomputation=requested step=36
                                  a stage of a `Recomputation`. "older": the disk has an older step;
@@ -266,8 +266,6 @@ def show_effect(effect: ev.Effect) -> str:
             where += f"; renews {show_workers(plan.renewed)}" * bool(plan.renewed)
             where += f"; donors {show_workers(tuple(dict(plan.donors)))}" * bool(plan.donors)
             where += show_precautions(plan.resume_point.precautions)
-            for first, last in plan.resume_point.unreported:
-                where += f"; looks for {first}" + f"-{last}" * (last > first)
             where += "; only keeps" * UpdatePoint.of(plan.resume_point).only_keeps
             where += f"; tries {RunsCode.of(plan).code}" * bool(
                 UpdatePoint.of(plan.resume_point).probation
@@ -520,7 +518,7 @@ def _outage(line: Line) -> str:
 def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
     def make(line: Line, state: JobState) -> ev.Event:
         step = line.number("step", 0)
-        more: dict[str, Any] = {"is_open": True} if "section" in line.words else {}
+        more: dict[str, Any] = {}
         if cls is ev.WorkerFailed:
             error = _recomputation(line, state) if "recomputation" in line.options else _error(line)
             more |= {"error": error, "in_collective": "collective" in line.words}
@@ -551,7 +549,6 @@ def _exited(line: Line, state: JobState) -> ev.Event:
         in_section="section" in line.words,
         in_abort="abort" in line.words,
         with_zygote="zygote" in line.words,
-        finished_step=steps[0] - ("section" in line.words) if "step" in line.options else None,
         optimizer_steps=line.number("ticks"),
         extras=extras(RehearsalExit(in_rehearsal="rehearsal" in line.words)),
     )

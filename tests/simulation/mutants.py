@@ -55,7 +55,6 @@ from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults import progress
 from resilient_run.core.decisions.faults import verdict as policy
 from resilient_run.core.decisions.job import (
-    completion,
     coordinator,
     ending,
     failover,
@@ -794,56 +793,12 @@ def mixes_sections(right: Callable[..., Any], held: Iterator[Group]) -> Any:
     return there
 
 
-@mistake((resume_points, "_by_version"), seed=23, num_sections=1, **_MESH)
-def ignores_prepared_sections(right: Callable[..., Any], held: Iterator[Group]) -> Any:
-    """A rank that was interrupted in a vote does not follow those that have ended the section."""
-    return right((ranks, [h for h in what if h.source != "prepared"]) for ranks, what in held)
+# ---------------------------------------------------------------- lost records
 
 
-# ---------------------------------------------------------------- complete steps
-
-
-@mistake((completion, "note_finished"), seed=0, family="open-steps")
-def takes_a_committed_step_for_finished(
-    right: Callable[..., None], draft: DecisionDraft, ranks: Ranks, step: int | None
-) -> None:
-    """A rank that leaves in a section counts as if it had run the whole body of the loop."""
-    right(draft, ranks, None if step is None else step + 1)
-
-
-@mistake((completion, "note_finished"), seed=0, family="open-steps")
-def gives_up_a_finished_step(
-    right: Callable[..., None], draft: DecisionDraft, ranks: Ranks, step: int | None
-) -> None:
-    """No rank counts as having finished its last step."""
-    right(draft, ranks, None if step is None else step - 1)
-
-
-@mistake((DecisionDraft, "drop_given_up"), seed=10, family="open-steps")
-def keeps_copies_that_were_reported_first(right: Callable[..., None], draft: DecisionDraft) -> None:
-    """The report of an unfinished step does not affect the copies of the earlier reports."""
-    if draft.state.is_distrusted:
-        right(draft)
-
-
-@mistake((completion, "unreported_ranks"), seed=7, family="open-steps")
-def trusts_lost_ranks(right: Callable[..., Any], *_: Any) -> Any:
-    """No generation looks for the records of the ranks for which nobody has reported."""
-    return ()
-
-
-@mistake((completion, "give_up_step"), seed=7, family="open-steps")
+@mistake((failures, "_give_up_step"), seed=7, family="records")
 def looks_for_lost_records_again(right: Callable[..., None], *_: Any) -> None:
     """The job continues from the same step after it has heard that records are lost."""
-
-
-@mistake((coordinator.TABLE[ev.NodeJoined], Phase.COLLECTING), seed=10, family="open-steps")
-def ignores_the_open_step_of_a_returned_node(
-    right: Callable[..., None], draft: DecisionDraft, event: ev.NodeJoined
-) -> None:
-    """A node that returns does not tell which steps its ranks have finished."""
-    workers = tuple(replace(report, finished_step=None) for report in event.workers)
-    right(draft, replace(event, workers=workers))
 
 
 # ---------------------------------------------------------------- the last write

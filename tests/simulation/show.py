@@ -119,7 +119,6 @@ def settings_lines(chosen: Settings) -> list[str]:
     on_disk = f"every {chosen.checkpoint_steps} steps" if config.is_durable else "none"
     on_disk += f", at the start {show(chosen.steps_on_disk)}" * bool(chosen.steps_on_disk)
     in_memory = f"every {chosen.memory_steps} steps" if chosen.memory_steps else "none"
-    in_memory += " with sparse commits" * bool(chosen.memory_steps and chosen.is_sparse)
     return [
         f"nodes {len(chosen.slots)}, slots of each {','.join(map(str, slots))}, "
         f"with ranks {config.min_nodes} to {config.max_nodes} nodes, "

@@ -199,7 +199,7 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
 @pytest.mark.slow
 def test_a_node_that_enters_without_a_lease_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_rules, "may_enter", lambda state, now_s: True)
-    jobs = (dataclasses.replace(fl.settings(seed, 4), is_sparse=False) for seed in range(20))
+    jobs = (fl.settings(seed, 4) for seed in range(20))
     assert "lease" in (broken(run(seed, chosen=job)) for seed, job in enumerate(jobs))
 
 

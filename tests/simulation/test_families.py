@@ -9,13 +9,13 @@ from tests.support.forms import nightly
 EXPECTED = {
     "drains": (12, ("AnswerRelease", "stays, because")),
     "notices": (16, ("KeepState", "the job waits for more nodes")),
-    "growth": (12, ("with sparse commits", "adding standby nodes", "ends: drained")),
+    "growth": (12, ("adding standby nodes", "ends: drained")),
     "roll-backs": (12, ("Spike", "SkipSteps")),
     "updates": (12, ("stage=done", "the new code has failed")),
     "suspicions": (12, ("to verify the recovery", "repeats them once more")),
     "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
-    "open-steps": (20, ("is_open=True", "so the job goes further back")),
+    "records": (20, ("so the job goes further back",)),
     "outages": (26, ("the outage is over", "an outage has lasted", "JudgeNode")),
 }
 """For each family, the number of seeds by day, and the words that their traces must have."""

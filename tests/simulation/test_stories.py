@@ -37,7 +37,7 @@ from resilient_run.core.decisions.job import (
 )
 from resilient_run.core.decisions.job.handlers import failures as failure_handlers
 from resilient_run.core.decisions.members import donors, waits
-from resilient_run.core.decisions.state import GenerationState, JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import policy as machines_policy
 from resilient_run.ext.machines.messages import OpenTrials
 from resilient_run.ext.nan.messages import NanHistory
@@ -270,13 +270,6 @@ def a_bad_node_passes_the_last_copy_on(patch: pytest.MonkeyPatch) -> None:
 
 
 @story(Outcome.DONE)
-def the_leader_is_lost_while_records_are_missing(patch: pytest.MonkeyPatch) -> None:
-    """The new leader takes the lost ranks for restored, so nobody looks for the records again."""
-    found = property(lambda generation: generation.is_restored)
-    patch.setattr(GenerationState, "has_found_records", found)
-
-
-@story(Outcome.DONE)
 def a_bad_node_has_a_shard_but_no_worker(patch: pytest.MonkeyPatch) -> None:
     """Nobody reads its memory checkpoint, so the shard is lost."""
     patch.setattr(donors, "slot_for_reader", lambda state, node: None)
@@ -442,13 +435,6 @@ def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
 
 
 # ---------------------------------------------------------------- the reason for the end
-
-
-@story(Outcome.UNRECOVERABLE)
-def all_ranks_crash_after_a_single_error(patch: pytest.MonkeyPatch) -> None:
-    """The job blames the script, although the ranks had kept their state after the error."""
-    patch.setattr(recovery, "root_cause", lambda faults: faults[0] if faults else None)
-    patch.setattr(recovery, "_are_all_alive", lambda state: True)
 
 
 @story(Outcome.NODE_LOST)

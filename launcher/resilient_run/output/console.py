@@ -336,6 +336,8 @@ class Console:
         self.say(f"{ranks} from step {point.step} (from {source}{note}){purpose}")
         if running is not None:
             return
+        if point.kind is ResumeKind.INITIAL and before.generation.stepped:
+            self.say("the job has no checkpoint to return to, so the training begins again")
         if before.generation.pause_reason and (num_lost := before.generation.step - point.step) > 0:
             self.say(
                 f"the pause has not kept the state: the job repeats {counted(num_lost, 'step')}"
@@ -505,10 +507,9 @@ def _who(plan: Plan | None, worker: Worker) -> str:
 
 def _memory_of(plan: Plan, before: JobState, committed_step: int) -> str:
     resume_point = plan.resume_point
-    copies = [its for of_node in before.in_memory.values() for its in of_node]
-    in_memory = {its.step for its in copies}
-    # The state of a living rank is at most one step behind that of a lost rank.
-    if resume_point.step in in_memory and resume_point.step < committed_step - 1:
+    steps = {its.step for of_node in before.in_memory.values() for its in of_node}
+    has_paused = before.is_planned_end and resume_point.step == committed_step
+    if resume_point.step in steps and not has_paused:
         return "a memory checkpoint"
     return _memory_of_processes(plan, before.plan)
 

@@ -200,7 +200,6 @@ class WorkerInterrupted(Event, FromWorker, frozen=True):
 
     Attributes:
         step: number of committed steps.
-        is_open: the body of the loop may have had more code to run for the last of them.
     """
 
     worker: Worker
@@ -208,12 +207,6 @@ class WorkerInterrupted(Event, FromWorker, frozen=True):
     step: int
     state_copies: tuple[StateCopy, ...]
     durable_step: int | None = field(default=None, name="persisted_step")
-    is_open: bool = False
-
-    @property
-    def finished_step(self) -> int | None:
-        """The number of steps whose code the worker has run to its end."""
-        return self.step - self.is_open
 
 
 class WorkerFailed(Event, FromWorker, frozen=True):
@@ -223,7 +216,6 @@ class WorkerFailed(Event, FromWorker, frozen=True):
 
     Attributes:
         in_collective: the innermost frames are those of a collective.
-        is_open: see `WorkerInterrupted`.
     """
 
     worker: Worker
@@ -233,12 +225,6 @@ class WorkerFailed(Event, FromWorker, frozen=True):
     in_collective: bool
     state_copies: tuple[StateCopy, ...]
     durable_step: int | None = field(default=None, name="persisted_step")
-    is_open: bool = False
-
-    @property
-    def finished_step(self) -> int | None:
-        """See `WorkerInterrupted`. If the process ends, its `WorkerExited` tells."""
-        return None if self.error.ends_process else self.step - self.is_open
 
     @property
     def kind(self) -> FaultKind:
@@ -259,10 +245,6 @@ class WorkerFinished(Event, FromWorker, frozen=True):
     state_copies: tuple[StateCopy, ...]
     durable_step: int | None = field(default=None, name="persisted_step")
 
-    @property
-    def finished_step(self) -> int | None:
-        return self.step
-
 
 class WorkerExited(Event, frozen=True):
     """The process has ended.
@@ -277,7 +259,6 @@ class WorkerExited(Event, frozen=True):
         place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
             as "file:line in function"; "" if it is not known.
         in_section: it was in a section.
-        finished_step: see `WorkerInterrupted`. None: it is not known.
         in_abort: it has crashed, or has given its device up, while its generation was aborted.
         with_zygote: the death of its zygote has ended it.
     """
@@ -293,7 +274,6 @@ class WorkerExited(Event, frozen=True):
     place: str = ""
     in_section: bool = False
     in_abort: bool = False
-    finished_step: int | None = None
     extras: installed.Extras = ()
     with_zygote: bool = False
 

@@ -450,7 +450,6 @@ class ResumePoint(Struct, frozen=True):
             branch that the job has given up.
         precautions: for the steps after this one.
         faults: those up to this return, from which the ranks choose the interval of their copies.
-        unreported: old ranks that may not have finished this step. Their records must show it.
     """
 
     kind: ResumeKind
@@ -464,12 +463,10 @@ class ResumePoint(Struct, frozen=True):
     report_step: int = 0
     first_generation: int = -1
     precautions: Precautions = Precautions()
-    unreported: Spans = ()
     faults: Setbacks = Setbacks()
     extras: installed.Extras = ()
 
     def __post_init__(self) -> None:
-        check_spans(self.unreported)
         check_spans(self.sources)
         check_spans(self.lost)
 
@@ -707,11 +704,10 @@ class Plan(Struct, frozen=True, dict=True):
         return found
 
 
-SourceName: TypeAlias = Literal["live", "prepared", "copy", "memory", "disk"]
+SourceName: TypeAlias = Literal["live", "copy", "memory", "disk"]
 
 DISTANCES: dict[SourceName, int] = {
     "live": 0,  # the tensors with which a process has trained
-    "prepared": 0,  # the same after a section, in whose vote the process was interrupted
     "copy": 0,  # a part that a process has borrowed
     "memory": 1,  # a checkpoint in the memory of a node
     "disk": 2,
@@ -814,7 +810,6 @@ class WorkerReport(Struct, frozen=True):
         step: number of committed steps that the node has heard of.
         state_copies: the copies of the state that the worker has. Empty while it is in a
             generation.
-        finished_step: see `events.WorkerInterrupted`. None while it is in a generation.
     """
 
     worker: Worker
@@ -823,7 +818,6 @@ class WorkerReport(Struct, frozen=True):
     generation: int = -1
     step: int = 0
     state_copies: tuple[StateCopy, ...] = ()
-    finished_step: int | None = None
 
 
 class Outcome(Enum):

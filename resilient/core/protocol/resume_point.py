@@ -1,8 +1,8 @@
 """The choice among the copies of the state, and the resume point that follows from it.
 
-After an interruption, every surviving rank reports which copies of the state it has. It is normal
-that some ranks are one step ahead of others: a collective that was aborted may have completed on
-one rank and not on another. So the step is computed from the reported copies, and never assumed.
+After an interruption, every rank and every node reports which copies of the state it has. A fault
+may have interrupted a checkpoint, so that only some of its shards exist. So the step is computed
+from the reported copies, and never assumed.
 
 `choose_copies` has the only rule: **take the newest version that is whole, and go no farther for it
 than necessary.** A version is *whole* if each shard of one sharding has a copy of exactly this
@@ -319,12 +319,9 @@ def _shards_in(labels: Iterable[StateCopy]) -> Ranks:
 
 def _reach(key: _Key, labels: _Labels) -> int | None:
     """Return the smallest distance within which each shard has a copy. None: it is not whole."""
-    # A section that is only prepared may have failed on another rank. Any other copy of its version
-    # shows that all ranks have voted for the section.
-    sources = {label.source for _, label in labels}
-    if sources == {"prepared"} or sum(label.length for _, label in labels) < key.num_shards:
+    if sum(label.length for _, label in labels) < key.num_shards:
         return None
-    for distance in sorted({DISTANCES[source] for source in sources}):
+    for distance in sorted({label.distance for _, label in labels}):
         near = (label for _, label in labels if DISTANCES[label.source] <= distance)
         if _shards_in(near) == full(key.num_shards):
             return distance

@@ -22,7 +22,6 @@ from resilient.core.protocol.model import (
     Plan,
     ResumeKind,
     Slot,
-    StateCopy,
     Status,
     WaitKind,
     Worker,
@@ -271,8 +270,7 @@ class Checks:
         point, readable = plan.resume_point, []
         for process in processes:
             found = process.readable().items()
-            # The plan ends a prepared section of its version.
-            readable.append({_as_ended(label): its for label, its in found if point.is_in(label)})
+            readable.append({label: its for label, its in found if point.is_in(label)})
         choice = choose_copies(alone(rank, tuple(its)) for rank, its in enumerate(readable))
         checker, name = "shards" if plan.mesh else "source_ranks", f"plan {plan.generation}"
         if choice is None:
@@ -427,9 +425,9 @@ class Checks:
         )
 
     def continued(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
-        """Return the states in these copies that the job must not lose: those of `_whole` whose
-        step every rank has finished, unless records are lost."""
-        return list(filter(self.cluster.completion.is_usable, self._whole(copies, base)))
+        """Return the states in these copies that the job must not lose: those of `_whole`, unless
+        records are lost."""
+        return list(filter(self.cluster.records.is_usable, self._whole(copies, base)))
 
     def _whole(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
         """Return the states that are in the history of the job, and of which these copies have all
@@ -552,7 +550,7 @@ class Checks:
             state = inner.state
             self._note_decision(decision.state.term, inner)
             self.anomaly_checks.on_decision(decision.state.term, cause, inner)
-            self.cluster.completion.on_decision(decision.state.term, cause, inner)
+            self.cluster.records.on_decision(decision.state.term, cause, inner)
             self.pause_checks.on_decision(decision.state.term, cause, inner, now_s)
             self.disk_checks.on_decision(decision.state.term, cause, inner, now_s)
             if isinstance(cause, WorkerSlow):
@@ -584,7 +582,6 @@ class Checks:
 
     def on_restored(self, model: GenerationModel, process: Process) -> None:
         assert process.live is not None
-        self.cluster.completion.on_restored(process)
         content, base = process.live[0], self.bases[model.generation]
         steps = self.cluster.lineage.steps
         self.ensure(
@@ -666,10 +663,6 @@ class Checks:
             f"{what}; leader {store.leader and store.leader.node} (term {store.term}), {phase}, "
             f"generation {max(self.plans, default=None)}, nodes {sorted(store.nodes)}",
         )
-
-
-def _as_ended(label: StateCopy) -> StateCopy:
-    return replace(label, source="live") if label.source == "prepared" else label
 
 
 def _have_waited(kinds: set[FaultKind]) -> bool:

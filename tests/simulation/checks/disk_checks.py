@@ -88,7 +88,6 @@ class DiskChecks:
     def on_last_write(self, order: Persist, shards: list[SimulatedCopy]) -> None:
         is_one_state = len({(copy.content, copy.sections) for copy in shards}) == 1
         self.checks.ensure(is_one_state, "shards", f"step {order.step} is written from two states")
-        self.cluster.completion.on_last_write(order, shards[0].content)
 
     def on_change(self, change: ch.Change) -> None:
         if isinstance(change, ch.Published):
@@ -130,15 +129,21 @@ class DiskChecks:
             text = f"{name} begins again after a memory checkpoint"
             last = max(self.checks.plans, default=-1)
             is_doubted = 0 <= self.checks.anomaly_checks.doubted_generation == last
-            if is_doubted or (
-                self.has_had_copy and self.cluster.completion.has_unfinished_step(last)
-            ):
+            if is_doubted or self.cluster.records.are_lost_in(last) or self._may_be_first():
                 # The first state is then the newest good one, if no other is left.
                 self.checks.ensure(self.checks.outcome_checks.is_lost_in_memory(), promise, text)
             else:
                 self.checks.ensure(not (is_known and self.has_had_copy), promise, text)
             self.has_had_copy = False
         self._scanned_s = inf
+
+    def _may_be_first(self) -> bool:
+        """Return whether the nodes have only shards of one step each, as if a fault had interrupted
+        the first checkpoint."""
+        memories = [agent.reported for agent in self.cluster.agents.values() if agent.runs]
+        copies = [copy for memory in memories for copy in memory]
+        is_sharded = bool(copies) and all(copy.num_shards > 1 for copy in copies)
+        return is_sharded and all(len({its.content for its in one}) <= 1 for one in memories)
 
     # ------------------------------------------------------------ the outcome
 
@@ -188,21 +193,14 @@ class DiskChecks:
     def _untold_loss(self, state: JobState, on_disk: int) -> tuple[str, str] | None:
         """Complain if the job hides that the disk lacks a reported step of the last generation."""
         assert state.ending is not None
-        num_lost = self._newest_complete(state) - on_disk
+        num_lost = state.generation.step - on_disk
         is_given_up = state.is_distrusted or state.doubts_durable
         has_code = state.outcome is Outcome.NOT_SAVED or state.is_provisional
         is_repeated = "because the last one was not finished" in state.ending.reason
-        is_given_up |= is_repeated and self._newest_complete(state) < state.generation.step
+        is_given_up |= is_repeated and not (state.plan and state.plan.generation in self._paused)
         if num_lost <= 0 or is_given_up or (has_code and " lost, because" in state.ending.reason):
             return None
         return "saved", f"the job does not say that it has lost {num_lost} steps"
-
-    def _newest_complete(self, state: JobState) -> int:
-        """Return the newest step of the last generation that was reported, and is complete."""
-        lineage, step = self.cluster.lineage, state.generation.step
-        made = enumerate(zip(lineage.generations, lineage.steps, strict=True))
-        newest = (content for content, (g, s) in made if s == step and state.is_current(g))
-        return step - (not all(map(self.cluster.completion.is_complete, newest)))
 
     def _newest_held(self, state: JobState) -> int:
         """Return the newest step that must be on disk.

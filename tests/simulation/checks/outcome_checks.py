@@ -313,13 +313,15 @@ class OutcomeChecks:
         return any(self._stepped) and is_lost and not self._must_begin_again()
 
     def _must_begin_again(self) -> bool:
-        """Return whether a job that makes copies has had none, and its leader can know this."""
+        """Return whether a job has had no checkpoint, and its leader can know this."""
         cluster = self.cluster
         has_changed = max(self._gone_s.values()) > self._published_s
         is_sure = not has_changed and cluster.store.term == self._published_term
         has_had_copy = bool(cluster.copied) or cluster.disk.first_written_s < inf
         is_first = len(self.checks.plans) == 1
-        return cluster.settings.config.makes_copies and is_first and is_sure and not has_had_copy
+        if not cluster.settings.config.makes_copies:
+            return not has_had_copy
+        return is_first and is_sure and not has_had_copy
 
     def is_lost_in_memory(self) -> bool:
         """Return whether no step has all of its shards. A node that was cut off after the last plan

@@ -10,8 +10,8 @@ from tests.simulation.faults.kinds import (
     InjectedFault,
     Settings,
     with_bad_machine,
+    with_lost_records,
     with_nan,
-    with_open_steps,
 )
 from tests.simulation.faults.outages import with_outage
 from tests.simulation.features.jobs import (
@@ -36,7 +36,7 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "suspicions": (with_suspicions, "recoveries that repeat steps to verify themselves"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
-    "open-steps": (with_open_steps, "sections that keep a step open, and records that are lost"),
+    "records": (with_lost_records, "sections, and records that are lost"),
     "outages": (with_outage, "a storage, a server or a service that fails"),
 }
 """Each family with what it adds to a job."""

@@ -222,8 +222,7 @@ class Settings:
         group_timeout_s: a collective fails after this time if a rank cannot be reached; 0: never.
         memory_steps: number of steps between two memory checkpoints; 0: there are none.
         num_sections: number of sections after each step.
-        has_open_steps: these are in the body of the loop, and no tasks of `job.every`. Records may
-            be lost; see features/completion.py.
+        loses_records: the record of a rank may be lost with two nodes; see features/records.py.
         parallel: the meshes that the train function allows; None: each rank has the whole state.
         restart_s: the times that a worker may need to continue in a new process.
         steps_on_disk: the checkpoints that an earlier start of the job has left.
@@ -237,10 +236,6 @@ class Settings:
         has_one_fault: see `with_bad_machine`.
         has_nan: see `with_nan`.
         verify_steps: number of steps between two that are computed again; 0: there are none.
-        pauses_at_commit: the body of the loop ends with the commit, so a pause that has time can
-            come there.
-        is_sparse: the ranks change to sparse commits when they have a memory checkpoint, as they do
-            by default if steps are short. See features/sparse_commits.py.
         late_boots_s: the times at which the last nodes boot. The others do so at once.
     """
 
@@ -269,9 +264,7 @@ class Settings:
     has_nan: bool = False
     verify_steps: int = 0
     num_sections: int = 0
-    has_open_steps: bool = False
-    pauses_at_commit: bool = False
-    is_sparse: bool = False
+    loses_records: bool = False
     late_boots_s: tuple[float, ...] = ()
     ttl_s: float = 10.0
     renew_s: float = 2.0
@@ -296,16 +289,14 @@ MESHES = (
 
 def settings(seed: int, num_nodes: int) -> Settings:
     """Return the cluster and the job of this seed."""
-    is_sparse = Random(f"{seed}/commits").random() < 0.7
-    chosen = with_stops(seed, plain_settings(seed, num_nodes))
-    return dataclasses.replace(chosen, is_sparse=is_sparse)
+    return with_stops(seed, plain_settings(seed, num_nodes))
 
 
-def with_open_steps(seed: int, num_nodes: int) -> tuple[Settings, list[InjectedFault]]:
+def with_lost_records(seed: int, num_nodes: int) -> tuple[Settings, list[InjectedFault]]:
     """Return a job that may lose records, and its faults. Three of four jobs have sections."""
-    rng, chosen = Random(f"{seed}/open steps"), settings(seed, num_nodes)
-    chosen = dataclasses.replace(chosen, has_open_steps=True, num_sections=rng.choice([0, 1, 1, 2]))
-    if not chosen.memory_steps and rng.random() < 0.8:  # such a job soon loses its only copy
+    rng, chosen = Random(f"{seed}/records"), settings(seed, num_nodes)
+    chosen = dataclasses.replace(chosen, loses_records=True, num_sections=rng.choice([0, 1, 1, 2]))
+    if not chosen.memory_steps and rng.random() < 0.8:  # such a job has no checkpoint to give up
         config = replace(chosen.config, makes_copies=True)
         chosen = dataclasses.replace(chosen, config=config, memory_steps=rng.choice([1, 4, 10]))
     return chosen, list(draw_all(seed, chosen))
@@ -457,5 +448,4 @@ def plain_settings(seed: int, num_nodes: int) -> Settings:
         renew_s=rng.choice([1.0, 2.0, 3.0]),
         memory_steps=(memory_steps := rng.choice([0, 0, 0, 1, 4, 10])),
         parallel=rng.choice(MESHES) if memory_steps and rng.random() < 0.5 else None,
-        pauses_at_commit=of_pauses.random() < 0.5,
     )

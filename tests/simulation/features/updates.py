@@ -99,7 +99,7 @@ class Updates:
         if model.is_sending:
             return False
         for process in ranks:
-            process.live = None if has_memory else process.live
+            process.is_offered = not has_memory
             process.requested_generation = -1  # its wait is no hang
             process.say(ev.WorkerRestored(process.worker, model.generation))
         return True

@@ -315,10 +315,9 @@ class SimulatedAgent:
                 self._with(worker, lambda process: process.terminate(signum))
             case ev.AbortGeneration(generation, workers):
                 self._abort(generation, workers)
-            case ev.PauseGeneration(generation, workers, has_time):
+            case ev.PauseGeneration(generation, workers):
                 for worker in self.processes.keys() & workers:
                     self.processes[worker].paused = generation
-                    self.processes[worker].pause_has_time = has_time
             case Persist(worker):
                 self.cluster.checks.on_persist(self)
                 self._with(worker, lambda process: process.persist(effect))

@@ -18,10 +18,10 @@ from resilient_run.core.decisions.state import Decision
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
-from tests.simulation.features.completion import Completion
 from tests.simulation.features.drains import Drains
 from tests.simulation.features.notices import Notices
 from tests.simulation.features.recomputations import Recomputations
+from tests.simulation.features.records import Records
 from tests.simulation.features.roll_backs import SimulatedRollBacks
 from tests.simulation.features.updates import Updates
 from tests.simulation.show import settings_lines, show
@@ -151,7 +151,7 @@ class Cluster:
         self.bad_starts: Counter[tuple[str, int]] = Counter()
         self._models: dict[int, GenerationModel] = {}
         self.disk = SimulatedDisk(self)
-        self.completion = Completion(self)
+        self.records = Records(self)
         self.drains = Drains(self)
         self.notices = Notices(self)
         self.updates = Updates(self)

@@ -6,6 +6,7 @@ is cut off, the generation waits for it.
 """
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,6 @@ from resilient.core.protocol.model import ErrorInfo, Plan, ResumeKind
 from resilient.ext.nan.messages import NanInfo, NanPrecautions
 from resilient.ext.storage.messages import StorageInfo, StoragePoint
 from resilient.ext.updates.messages import UpdatePoint
-from tests.simulation.features.sparse_commits import SparseCommits
 from tests.simulation.world.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from tests.simulation.world.state_lineage import ROOT
 
@@ -45,13 +45,13 @@ class GenerationModel:
         self.num_steps = self.num_finished = 0
         self.is_returning = False
         self.last_step: int | None = None
-        self.sparse = SparseCommits(self)
         self._rank_of = {member.worker: member.rank for member in plan.members}
         self._nodes = sorted({member.slot.node for member in plan.members})
         self._joining = False
         self._waiting: list[Process] = []  # ranks that wait for the rank which sends them the state
         self._stepping = self._has_put_off_pause = False
         self._stall = 0
+        self._num_votes: Counter[int] = Counter()  # by step
         self._given: dict[int, SimulatedCopy] = {}
         self._persisted: int | None = None
         pp, dp, tp = plan.mesh or (1, plan.world_size, 1)
@@ -187,8 +187,6 @@ class GenerationModel:
         """Let the rank read its part of the checkpoint, or fail. Return whether it has read it."""
         disk, rank = self.cluster.disk, self.rank_of(process)
         content = disk.content(self.plan.resume_point.step)
-        if not self.cluster.completion.is_complete(content):  # it lacks a record
-            disk.damaged.add(self.plan.resume_point.step)
         bad = disk.problem(self.plan, rank, self.shards[rank])
         if bad is None:
             self._given[rank] = SimulatedCopy(content, -1)
@@ -244,7 +242,7 @@ class GenerationModel:
         rank = self.rank_of(process)
         shard = self.shards[rank], self._num_shards, self._sharding_id
         given = self._given[rank]
-        if lost := self.cluster.completion.lost_records(self.plan, given.content):
+        if lost := self.cluster.records.lost_records(self.plan, given.content):
             process.leave_with(ErrorInfo("", "", lost_records=lost))
             return
         process.restored(SimulatedCopy(given.content, self.generation, *shard, given.sections))
@@ -296,8 +294,6 @@ class GenerationModel:
             self._stepping = False
             self._stalled()
             return
-        if self.ranks[0].is_open and self._begin_section():  # a rank pauses only after the body
-            return
         if self.cluster.recomputations.some_leave(self):
             return
         if self.cluster.updates.breaks(self) or self._some_pause() or self._begin_section():
@@ -310,7 +306,6 @@ class GenerationModel:
             self.cluster.disk.move_aside(StoragePoint.of(self.plan.resume_point).damaged_steps)
         if self.is_returning:
             self.last_step = self.plan.resume_point.step + self.num_steps
-        self.sparse.begin_step(self.plan.resume_point.step + self.num_steps)
         self.cluster.checks.on_step(self)
         self.cluster.stepped(self)
         rng = self.cluster.rng
@@ -331,8 +326,17 @@ class GenerationModel:
 
     def _end_step(self) -> None:
         self._stepping = False
-        if not (self._has_put_off_pause and self._trains() and self._some_pause()):
-            self._try_step()
+        self._try_step()
+
+    def vote(self, process: Process) -> None:
+        """Note that a rank has finished the step. The last one lets all ranks end the loop body."""
+        self._num_votes[process.step] += 1
+        if self._num_votes[process.step] == self.plan.world_size and self._trains():
+            for _, voter in sorted(self.ranks.items()):
+                if voter.acts:
+                    voter.end_body()
+                else:
+                    self._soon(voter, 0.001, Process.end_body)
 
     def _spread_step(self, process: Process, got_s: float, done_s: float) -> None:
         """Let this rank receive the result after got_s, and commit the step after done_s. If it
@@ -366,12 +370,12 @@ class GenerationModel:
 
         def end(process: Process) -> None:
             process.end_section()
-            if not any(its.prepared for its in ranks):
+            if not any(its.is_in_section for its in ranks):
                 self._stepping = False
                 self._try_step()
 
         for process in ranks:
-            process.prepare_section()
+            process.begin_section()
             self._soon(process, cluster.settings.step_s, end)
         return True
 
@@ -419,18 +423,17 @@ class GenerationModel:
         return finding is not None
 
     def _some_pause(self) -> bool:
-        """Let the ranks leave that have heard of a pause. Nobody makes the step without them."""
-        if self.sparse.counts:  # they have no state until they have committed a further step
+        """Let all ranks take a checkpoint and leave, if one of them has heard of a pause."""
+        if not any(process.paused == self.generation for process in self.ranks.values()):
             return False
-        asked = [its for _, its in sorted(self.ranks.items()) if its.paused == self.generation]
-        may_wait = self.cluster.settings.pauses_at_commit and not self._has_put_off_pause
-        if asked and may_wait and asked[0].pause_has_time:
-            self._has_put_off_pause = True
+        if self.cluster.settings.has_devices and not self._has_put_off_pause:
+            self._has_put_off_pause = True  # the host of a GPU reads a flag one step late
             return False
-        for process in asked:
+        for _, process in sorted(self.ranks.items()):
             self.cluster.checks.disk_checks.on_pause(self.generation, process.step)
+            process.offer()
             process.abort(self.generation)
-        return bool(asked)
+        return True
 
     def _one_raises(self) -> bool:
         for rank, process in sorted(self.ranks.items()):
@@ -484,9 +487,7 @@ class GenerationModel:
             self._write(process, content)
 
         def complete() -> None:
-            if not (self.is_broken or self.cluster.completion.is_complete(content)):
-                process.later(1.0, complete)  # the writer waits for the records of all ranks
-            elif write in process.writes:
+            if write in process.writes:
                 process.writes.remove(write)
                 write()
 
@@ -496,7 +497,7 @@ class GenerationModel:
 
     def _write(self, process: Process, content: int) -> None:
         step = self.cluster.lineage.steps[content]
-        if not self.cluster.disk.is_full and self.cluster.completion.is_complete(content):
+        if not self.cluster.disk.is_full:
             self.cluster.disk.write(step, content)
             process.persisted = max(process.persisted or 0, step)
             self._persisted = max(self._persisted or 0, step)

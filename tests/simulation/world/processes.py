@@ -9,8 +9,6 @@ host does it only when it continues.
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec.structs import replace
-
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import (
@@ -73,11 +71,9 @@ class Process:
         stage: starting, ready, entered, joined, training, finished or gone.
         live: the current state; None if there is no complete one.
         inherited: what the workers of leaving nodes have given to it, until its next restore.
-        prepared: the state after the section for which the process votes.
-        dirty: the optimizer has begun, but the step is not committed.
-        is_behind: the newest step was only counted, so `live` cannot be given to anybody.
-        is_open: the body of the loop goes on after the commit of the step.
-        open_generation: the last generation that it has left in such a step.
+        is_offered: `live` counts as a copy, because the ranks have paused or have returned.
+        is_in_section: the process runs a section.
+        dirty: the optimizer has begun, but the step is not counted.
         refused: what has kept a copy of this generation from becoming a checkpoint.
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
@@ -101,15 +97,11 @@ class Process:
         self.requested_generation = -1
         self.model: GenerationModel | None = None
         self.live: SimulatedCopy | None = None
-        self.prepared: SimulatedCopy | None = None
         self.inherited: list[SimulatedCopy] = []
-        self.dirty = self.is_behind = False
-        self.is_open = False
-        self.open_generation = -1
+        self.dirty = self.is_offered = self.is_in_section = False
         self.refused: Poison | None = None
         self.leaving = False
         self.aborted = self.paused = -1
-        self.pause_has_time = False
         self.stuck = False
         self.stopped = False
         self.unkillable = False
@@ -206,8 +198,7 @@ class Process:
             self.cluster.checks.outcome_checks.on_exit(self.worker, self.step, status)
         if self.model is not None:
             self.model.lose(self, silent=False)
-        event = ev.WorkerExited(self.worker, status, self.step, self.persisted, error=error)
-        self.say(replace(event, finished_step=self.step - self.is_open))
+        self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted, error=error))
 
     def exit_later(self, status: int, delay_s: float) -> None:
         self.doomed = True
@@ -282,9 +273,7 @@ class Process:
 
     def _enter(self, plan: Plan) -> None:
         self._next_plan = self._copying = self.refused = None
-        if self.prepared and (self.step, len(self.prepared.sections)) == plan.resume_point.version:
-            self.live = self.prepared
-        self.prepared, self.is_open = None, False
+        self.is_in_section = False
         self.stage, self.generation, self.leaving = "entered", plan.generation, False
         self.progress()
         self.model = self.cluster.model(plan)
@@ -310,7 +299,8 @@ class Process:
 
     def restored(self, copy: SimulatedCopy) -> None:
         self.step = self.cluster.lineage.steps[copy.content]
-        self.live, self.dirty, self.inherited = copy, False, []
+        self.live, self.inherited = copy, []
+        self.dirty = self.is_offered = False
         self.stage, self._has_trained = "training", True
         self.progress()
         if self.model is not None and not UpdatePoint.of(self.model.plan.resume_point).only_keeps:
@@ -338,22 +328,13 @@ class Process:
         self.dirty = True
 
     def commit(self) -> None:
-        """Commit the step that has begun, or only count it."""
+        """Count the step that has begun."""
         assert self.live is not None and self.model is not None
         content = self.cluster.lineage.commit(self.live[0], self.generation)
         self.live, self.dirty = self.live._replace(content=content, sections=()), False
-        self.step, self.is_behind = self.step + 1, self.model.sparse.counts
-        settings = self.cluster.settings
-        self.is_open = settings.has_open_steps and settings.num_sections > 0
-        if not self.is_open:
-            self.cluster.completion.finish(self)
+        self.step += 1
         self.progress()
         self.cluster.updates.note_progress(self.model)
-        if not self.cluster.updates.withholds(self):
-            self.model.persisted(self)
-            every = self.cluster.settings.memory_steps
-            if every and not self.step % every:
-                self._begin_memory_checkpoint(self.model)
         point = self.model.plan.resume_point
         is_first = self._stepped != self.generation
         if is_first or self.step in (point.report_step, point.first_public_step):
@@ -363,23 +344,34 @@ class Process:
             self.agent.measure_pace(self.generation)
         if self.leaving:
             self._leave()
-        else:
-            self.finish_if_done()
+        self.model.vote(self)
 
-    def prepare_section(self) -> None:
-        """Complete a section after the committed step, and vote for it."""
-        assert self.live is not None
+    def end_body(self) -> None:
+        """Take the checkpoints that are due, because all ranks have finished the step."""
+        assert self.model is not None
+        if not self.cluster.updates.withholds(self):
+            self.model.persisted(self)
+            every = self.cluster.settings.memory_steps
+            if every and not self.step % every:
+                self._begin_memory_checkpoint(self.model)
+        self.finish_if_done()
+
+    def offer(self) -> None:
+        """Take a checkpoint, and offer the tensors, because no step follows."""
+        assert self.model is not None
+        self.is_offered = True
+        if self.cluster.settings.memory_steps and not self.cluster.updates.withholds(self):
+            self.checkpoint_now(self.model)
+
+    def begin_section(self) -> None:
         self._complete_memory_checkpoint(self._copying)
-        self.prepared = self.live._replace(sections=(*self.live.sections, self.generation))
+        self.is_in_section = True
 
     def end_section(self) -> None:
-        """Add the section to the step, and to its memory checkpoint if the state has no shards."""
-        assert self.prepared is not None
-        if self.prepared.num_shards == 1 and self.agent.memory[:1] == [self.live]:
-            self.agent.memory[0] = self.prepared
-        self.live, self.prepared = self.prepared, None
-        if self.is_open and len(self.live.sections) == self.cluster.settings.num_sections:
-            self.cluster.completion.finish(self)
+        """Add the section to the step. A memory checkpoint of this step stays as it is."""
+        assert self.live is not None
+        self.live = self.live._replace(sections=(*self.live.sections, self.generation))
+        self.is_in_section = False
         self.progress()
 
     def finish_if_done(self) -> None:
@@ -392,8 +384,7 @@ class Process:
             ):
                 return
             self.stage = "finished"
-            if self.is_open:  # the last step has no sections
-                self.cluster.completion.finish(self)
+            self.offer()
             self.model.num_finished += 1
             self.cluster.updates.note_progress(self.model)
             event = ev.WorkerFinished(
@@ -403,7 +394,7 @@ class Process:
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that the process would report if it left its generation now."""
-        own = self.live, self.prepared, *self.inherited
+        own = self.live, *self.inherited
         labels = (label for label, copy in self.readable().items() if copy in own)
         return tuple(label for label in labels if label.source != "memory")
 
@@ -414,18 +405,11 @@ class Process:
             its.report(steps, "copy" if its in self.inherited else "live"): its
             for its in self.copies()
         }
-        if self.prepared is not None:
-            found[self.prepared.report(steps, "prepared")] = self.prepared
         return found | {copy.report(steps, "memory"): copy for copy in self.agent.memory}
 
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
-        if (
-            self.live is None
-            or self.dirty
-            or self.is_behind
-            or self.cluster.updates.withholds(self)
-        ):
+        if self.live is None or not self.is_offered or self.cluster.updates.withholds(self):
             return [*self.inherited]
         return [self.live, *self.inherited]
 
@@ -473,8 +457,9 @@ class Process:
 
     def _leaves_with_poison(self) -> bool:
         """Scan the state because the train function has ended. Return whether it is poisoned."""
-        held = self.copies() if self.stage == "training" else []
-        poison = self.cluster.numbers.poison_in(held[0].content) if held else None
+        is_scanned = self.stage == "training" and not self.cluster.updates.withholds(self)
+        live = self.live if is_scanned and not self.dirty else None
+        poison = live and self.cluster.numbers.poison_in(live.content)
         if poison is not None:
             self.leave_with(ErrorInfo("", "", extras=extras(NanInfo(anomaly=poison))))
         return poison is not None
@@ -510,16 +495,15 @@ class Process:
         self.later(delay_s, fail)
 
     def _come_out(self) -> None:
-        if self.dirty or self.is_behind or self.cluster.updates.withholds(self):
-            self.live, self.dirty, self.is_behind = None, False, False
+        if not self.is_offered or self.cluster.updates.withholds(self):
+            self.live, self.dirty = None, False
         self.stage, self.leaving = "ready", False
         self.progress()
 
     def _out(self, event: ev.WorkerInterrupted | ev.WorkerFailed) -> None:
         assert self.model is not None
         model = self.model
-        self.open_generation = self.generation if self.is_open else self.open_generation
-        self.say(replace(event, is_open=self.is_open))
+        self.say(event)
         model.lose(self, silent=False)
         if self._next_plan is not None:
             plan = self._next_plan

@@ -14,7 +14,7 @@ from resilient.core.protocol.model import Phase, ResumeKind, ResumePoint, Status
 from resilient.core.protocol.ranks import from_spans, iterate
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults import verdict as policy
-from resilient_run.core.decisions.job import completion, coordinator, transitions
+from resilient_run.core.decisions.job import coordinator, transitions
 from resilient_run.core.decisions.members import membership, next_members
 from resilient_run.core.decisions.state import JobState
 from tests.support import commands
@@ -123,8 +123,6 @@ def _no_check(state: JobState, generation: int) -> bool:
     return True
 
 
-def _no_note(draft: DecisionDraft, ranks: int, step: int | None) -> None:
-    pass
 
 
 @pytest.mark.parametrize(
@@ -137,7 +135,6 @@ def _no_note(draft: DecisionDraft, ranks: int, step: int | None) -> None:
         (membership, "_dense", _holes),
         (membership, "_take", _all_spares_ready),
         (JobState, "is_current", _no_check),
-        (completion, "note_finished", _no_note),
     ],
     ids=lambda value: getattr(value, "__name__", str(value)),
 )

@@ -143,7 +143,7 @@ def test_in_the_middle_of_stopping_it_begins_again() -> None:
     # w1's exit and how w0 left were reported: both count as if they came now.
     assert job.joined("n1", "w2@n1/0:starting") == ["abort 0: w0"]
     assert job.core.phase is Phase.COLLECTING
-    assert job.ready("w2@n1") == ["publish 1: 0=w0 1=w2@n1; memory 40 from 0; looks for 1"]
+    assert job.ready("w2@n1") == ["publish 1: 0=w0 1=w2@n1; memory 40 from 0"]
 
 
 def test_a_rank_that_is_still_inside_is_aborted_again() -> None:
@@ -198,7 +198,7 @@ def test_a_node_that_went_and_came_while_nobody_led() -> None:
     job.joined("n0", "w0/0:restored:g0:s40")
     assert job.joined("n1", "w1@n1/0:ready:g0:s40:live40") == ["abort 0: w0"]
     published = job.feed(job.left("w0", 40))
-    assert published == ["publish 1: 0=w0 1=w1@n1; memory 40 from 0,1; looks for 1"]
+    assert published == ["publish 1: 0=w0 1=w1@n1; memory 40 from 0,1"]
 
 
 def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None:
@@ -359,7 +359,7 @@ def test_a_start_from_nothing_waits_for_those_who_may_have_made_steps() -> None:
     assert job.core.phase is Phase.COLLECTING and job.core.generation.commit_status_unknown
     job.arrive("n0")
     assert job.joined("n0", "w0/0:ready:g0:s7:live7") == [
-        "publish 1: 0=w0 1=w2@n2; memory 7 from 0; looks for 0-1"
+        "publish 1: 0=w0 1=w2@n2; memory 7 from 0"
     ]
 
 
@@ -529,7 +529,7 @@ def test_what_was_counted_goes_on_counting_under_the_next_leader() -> None:
         job.exited(worker)
         lines = job.feed(job.left("w0", 40, number))
         if number == 2:
-            assert lines == ["publish 3: 0=w0; memory 40 from 0; looks for 1"]
+            assert lines == ["publish 3: 0=w0; memory 40 from 0"]
             continue
         job.ready(f"w{number + 2}@n1")
         job.enter()

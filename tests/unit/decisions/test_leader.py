@@ -146,7 +146,7 @@ def test_a_plan_is_written_before_the_orders_that_follow_from_it() -> None:
     for event in job.take():
         job.feed(event)
     assert [line for one in job.written[-2:] for line in show(one)] == [
-        "publish 1: 0=w0 1=w3@n1; memory 40 from 0; looks for 1",
+        "publish 1: 0=w0 1=w3@n1; memory 40 from 0",
         "start w4@n1 spare",
     ]
 

@@ -359,6 +359,7 @@ def test_a_shard_that_is_lost_is_named_by_where_it_was(may_grow: bool) -> None:
     parallel = Parallel(tensor=(2,), pipeline=(2, 1), max_replicas=1)
     world = World(2, parallel, replace(NO_SPARES, max_nodes=3 if may_grow else 2))
     world.begin(1)
+    world.state = replace(world.state, is_young=False)  # it would begin again otherwise
     world.lose("b")
     world.out(1)
     assert world.state.outcome is Outcome.UNRECOVERABLE

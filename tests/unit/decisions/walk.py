@@ -48,7 +48,6 @@ class Process:
 
     Attributes:
         stage: starting, ready, joining, restoring, training, finished or gone.
-        is_open: the body of the loop goes on after the commit of its step.
     """
 
     stage: str = "starting"
@@ -56,7 +55,6 @@ class Process:
     step: int = 0
     state_copies: tuple[StateCopy, ...] = ()
     dirty: bool = False
-    is_open: bool = False
     stuck: bool = False
     unkillable: bool = False
     doomed: bool = False  # its exit is on the way
@@ -105,7 +103,6 @@ class Walk:
         self.drain_s = rng.uniform(0, HURT_S) if rng.random() < 0.2 else None
         self.sloppy = rng.random() < 0.5  # late answers, ignored signals, stuck starts
         self.length = rng.choice([5, LAST_STEP])
-        self.has_sections = rng.random() < 0.2
 
     # ------------------------------------------------------------ time and messages
 
@@ -199,24 +196,10 @@ class Walk:
                     isinstance(e, ev.StartWorker) and e.worker == worker for e in decision.effects
                 )
 
-    def _complete_step(self) -> float:
-        """Return the newest step that no rank of the last plan has reported as unfinished."""
-        first = self.published.resume_point.step if self.published else 0
-        return max(first, min(self.finished.values(), default=float("inf")))
-
-    def _note_finished(self, worker: Worker) -> int:
-        """Note and return the last step that a process has finished, because it leaves or ends."""
-        process = self.processes[worker]
-        step = process.step - process.is_open
-        if self.published is not None and self.published.rank_of(worker) is not None:
-            self.finished.setdefault(worker, step)
-        return step
-
     def _check_plan(self, plan: Plan) -> None:
         if self.published is not None:
             assert plan.generation > self.published.generation, "generations only grow"
-        last_step = self._complete_step()
-        self.published, self.finished = plan, {}
+        self.published = plan
         workers = [member.worker for member in plan.members]
         slots = [member.slot for member in plan.members]
         assert [member.rank for member in plan.members] == list(range(len(workers)))
@@ -233,8 +216,7 @@ class Walk:
         }
         for worker, rank in plan.donors:
             held[rank] |= {h.step for h in self.processes[worker].state_copies}
-        complete = (step for steps in held.values() for step in steps if step <= last_step)
-        newest = max(complete, default=None)
+        newest = max((step for steps in held.values() for step in steps), default=None)
         if plan.resume_point.kind is ResumeKind.MEMORY:
             assert plan.resume_point.step == newest
             assert plan.resume_point.source_ranks == tuple(
@@ -286,7 +268,6 @@ class Walk:
             if process.stage == "gone":
                 continue
             process.stage, process.generation = "joining", effect.plan.generation
-            process.is_open = False
             self.tell(self.soon(), lambda w=member.worker: self._join(w))
 
     def _join(self, worker: Worker) -> None:
@@ -330,7 +311,7 @@ class Walk:
         inside = process.stage in ("joining", "restoring", "training")
         if inside and process.generation == generation and not process.stuck and not process.doomed:
             self._report(worker)
-            facts = process.step, process.state_copies, self.disk, process.is_open
+            facts = process.step, process.state_copies, self.disk
             self.decide(ev.WorkerInterrupted(worker, generation, *facts))
 
     def _report(self, worker: Worker) -> None:
@@ -339,7 +320,6 @@ class Walk:
             keeps = self.rng.random() < 0.5
             process.state_copies = (StateCopy(process.step, "copy"),) if keeps else ()
         process.stage, process.dirty = "ready", False
-        self._note_finished(worker)
 
     def _do_DumpStacks(self, effect: ev.DumpStacks) -> None:
         pass
@@ -363,7 +343,6 @@ class Walk:
     def _do_Persist(self, effect: Persist) -> None:
         process = self.processes[effect.worker]
         assert self.config.is_durable
-        assert effect.step <= self._complete_step(), "it writes a step that is not complete"
         assert process.stage == "gone" or effect.step in {h.step for h in process.state_copies}
         if process.stuck or self.rng.random() < 0.1:
             return
@@ -414,8 +393,7 @@ class Walk:
             if process.stage != "gone":
                 process.stage = "gone"
                 process.state_copies = ()
-                event = ev.WorkerExited(worker, status, process.step, self.disk)
-                self.decide(structs.replace(event, finished_step=self._note_finished(worker)))
+                self.decide(ev.WorkerExited(worker, status, process.step, self.disk))
 
         if delay_s < 1.0:
             process.doomed = True
@@ -445,8 +423,6 @@ class Walk:
         if any(self.processes[w].stage == "finished" for w in workers):
             workers = [w for w in workers if self.processes[w].stage == "training"]
         self.rng.shuffle(workers)
-        for process in usual:
-            process.is_open = False
         if self.config.is_durable and usual[0].step % 20 == 0:  # all ranks have finished this step
             self.disk = max(self.disk or 0, usual[0].step) or None
         for worker in workers:
@@ -463,14 +439,13 @@ class Walk:
             return
         assert self.plan is not None
         process.step += 1
-        process.dirty, process.is_open = False, self.has_sections and self.rng.random() < 0.1
+        process.dirty = False
         process.state_copies = (StateCopy(process.step, generation=generation),)
         if process.step == self.plan.resume_point.step + 1:
             self.decide(ev.WorkerStepped(worker, generation, process.step))
         over = self.now_s > HURT_S + 60 or process.step % LAST_STEP >= self.length
         if over and process.stage == "training" and process.generation == generation:
-            process.stage, process.is_open = "finished", False
-            self._note_finished(worker)
+            process.stage = "finished"
             self.decide(
                 ev.WorkerFinished(worker, generation, process.step, process.state_copies, self.disk)
             )
@@ -563,7 +538,6 @@ class Walk:
                 in_collective,
                 () if error.ends_process else process.state_copies,
                 self.disk,
-                process.is_open,
             )
         )
 

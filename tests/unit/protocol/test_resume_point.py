@@ -172,16 +172,6 @@ IN_MEMORY = label(0, "memory"), label(1, "memory")
             id="a shard with a section is not mixed with one without it",
         ),
         pytest.param(
-            [(label(0, "live", 1),), (label(0),), (label(1), label(1, "prepared", 1))],
-            [{0: label(0, "live", 1)}, {2: label(1, "prepared", 1)}],
-            id="a section counts if any rank has ended it",
-        ),
-        pytest.param(
-            [(label(0), label(0, "prepared", 1)), (label(1), label(1, "prepared", 1))],
-            [{0: label(0)}, {1: label(1)}],
-            id="a section does not count if all ranks have only prepared it",
-        ),
-        pytest.param(
             [(label(0, "memory", 1), label(1, "memory", 1), *IN_MEMORY)],
             [{0: label(0, "memory", 1)}, {0: label(1, "memory", 1)}],
             id="of two checkpoints of a step, the one after the section is read",

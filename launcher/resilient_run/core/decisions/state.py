@@ -72,6 +72,12 @@ class WorkerState(Struct, frozen=True):
         return bool(self.state_copies) or self.status in INSIDE
 
 
+def shows_checkpoint(copies: Collection[StateCopy]) -> bool:
+    """Return whether these copies in memory show that the job has had a whole checkpoint. Shards of
+    a single step do not, because a fault may have interrupted the first checkpoint."""
+    return any(copy.num_shards == 1 for copy in copies) or len({copy.step for copy in copies}) > 1
+
+
 def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
     """Return the state of a worker without a rank. If another worker has its slot, it becomes a
     spare."""
@@ -225,7 +231,7 @@ class Durable(Struct, frozen=True, kw_only=True):
             given up; 0 if there was none. Workers and agents still remember it. So up to this step,
             only a new look at the disk counts.
         has_own_checkpoints: see `WorkerRestored`.
-        is_young: the job has begun at step 0, and no node has reported a memory checkpoint.
+        is_young: the job has begun at step 0, and is not known to have had a memory checkpoint.
         in_memory: the complete checkpoints in the memory of each node.
         resumed_from: the generation and the version of each resume point so far. All later versions
             of older generations were given up. Entries that rule out nothing more are removed. So
@@ -300,10 +306,6 @@ class GenerationState(Struct, frozen=True):
         step: the newest step that it is known to have committed; 0 if there is none.
         optimizer_steps: the most that an ended process of an unmodified script has made in it.
         is_step_known: one of its ranks has left it or has ended, and has told its last step.
-        reported: the ranks that have told which step they have finished; see job/completion.py.
-        complete_step: the lowest of these steps; None before the first report.
-        has_found_records: a rank has reported its restore, so no record of the resume point is
-            lost. `is_restored` cannot show this, because a new leader assumes it for lost ranks.
         finished_step: the step after which its train function has returned.
         commit_status_unknown: no rank is left that knows whether it has committed a step.
         ranks_possibly_training: ranks that were in it when the lease of their node ended.
@@ -327,9 +329,6 @@ class GenerationState(Struct, frozen=True):
     step: int = 0
     optimizer_steps: int = 0
     is_step_known: bool = False
-    reported: Ranks = 0
-    complete_step: int | None = None
-    has_found_records: bool = False
     finished_step: int = 0
     commit_status_unknown: bool = False
     ranks_possibly_training: Ranks = 0
@@ -595,15 +594,13 @@ class JobState(Durable, frozen=True):
         return bool(self.resumed_from) and self.committed_step > self.resumed_from[0][1].step
 
     @property
-    def newest_usable_step(self) -> int:
-        """The newest step that a worker is known to have committed, and that may be complete."""
-        complete_step = self.generation.complete_step
-        is_cut = complete_step is not None and complete_step + 1 == self.committed_step
-        return self.committed_step - is_cut
-
-    @property
     def has_memory_checkpoint(self) -> bool:
         return any(self.in_memory.values())
+
+    @property
+    def is_planned_end(self) -> bool:
+        """Whether the ranks may have paused, so that they offer their tensors."""
+        return bool(self.generation.pause_reason or self.drain or self.recovery.signalled)
 
     @property
     def is_distrusted(self) -> bool:
@@ -745,12 +742,8 @@ class JobState(Durable, frozen=True):
 
         A later generation may have resumed from an older version. Then the copy is of a branch that
         the job has given up, and mixing both would corrupt the parameters. The job also gives up
-        each copy that may be wrong, or whose step some rank has not finished.
+        each copy that may be wrong.
         """
-        complete_step = self.generation.complete_step
-        is_ahead = complete_step is not None and state_copy.step > complete_step
-        if is_ahead and self.is_current(state_copy.generation):
-            return False
         if self.generation.provisional_until and self._is_void(state_copy):
             return False
         is_distrusted = 0 <= state_copy.generation <= self.distrusted_generation

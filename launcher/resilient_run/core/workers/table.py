@@ -379,5 +379,4 @@ def exit_event(process: WorkerProcess, status: int, note: str) -> ev.WorkerExite
         error=diagnostics.read_error_file(process.logs.error_file) if status > 0 else None,
         optimizer_steps=reading.ticks if reading.generation < 0 else None,
         in_section=reading.activity == Activity.SECTION,
-        finished_step=reading.finished_step,
     )

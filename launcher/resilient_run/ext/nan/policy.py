@@ -169,9 +169,6 @@ class NanPolicy(Policy):
     def review(self, draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
         return roll_backs.review(draft, skip_if_allowed(draft, verdict))
 
-    def prepare_recovery(self, draft: DecisionDraft) -> None:
-        roll_backs.hide_newer_disk(draft)
-
     def without_resume_point(self, state: JobState) -> Act | BeginAgain | None:
         if (roll_back := state[NanHistory].roll_back) is None:
             return None

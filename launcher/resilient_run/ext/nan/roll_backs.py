@@ -33,17 +33,11 @@ from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.orders import abort
 from resilient_run.core.decisions.policy import FaultVerdict, tell
-from resilient_run.core.decisions.state import GenerationPart, JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.nan.messages import NanHistory, RollBack
 
 _RETURN = "return"
 """The kind of the entries in `errors_seen` that count the returns after an `EmptyPass`."""
-
-
-class HiddenDisk(GenerationPart, frozen=True):
-    """is_hidden: the job has begun a roll-back, because the disk has an unfinished step."""
-
-    is_hidden: bool = False
 
 
 def note_spike(draft: DecisionDraft, event: ev.WorkerFailed, spike: Spike) -> None:
@@ -124,27 +118,6 @@ def give_up(draft: DecisionDraft, roll_back: RollBack) -> None:
     draft.set(wait=None)
     tell(draft, news.CheckpointsInDoubt(voids_search=True, voids_failures=True))
     draft.why(f"the rollback is given up: no checkpoint of step {target} or before is left")
-
-
-def hide_newer_disk(draft: DecisionDraft) -> None:
-    """Roll back if the disk has a step that is not complete.
-
-    `job.commit()` may write a checkpoint, although the body of the loop goes on after this call. No
-    rank may have reported this checkpoint, so the job can learn of it at any time of a recovery.
-    """
-    state, generation = draft.state, draft.state.generation
-    step = generation.complete_step
-    if step is None or state[NanHistory].roll_back is not None or state[HiddenDisk].is_hidden:
-        return
-    if state.plan and (state.durable_step or 0) < state.plan.resume_point.first_public_step:
-        return  # the generation has only repeated this step, and has not written it
-    # If the generation has not committed a later step, the checkpoint is not from it.
-    if state.durable_step == step + 1 <= generation.step:
-        spike = Spike(step + 1, step, (), state[NanHistory].skipped, is_new=False)
-        draft.update(NanHistory, roll_back=RollBack(spike, state.resumed_from, has_disk=True))
-        draft.update(HiddenDisk, is_hidden=True)
-        draft.doubt_durable(state.committed_step)
-        tell(draft, news.CheckpointsInDoubt())
 
 
 def end(draft: DecisionDraft, first: news.FirstStep) -> None:

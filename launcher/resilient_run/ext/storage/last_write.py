@@ -114,7 +114,7 @@ def _may_be_newer_elsewhere(state: JobState, step: int) -> bool:
     # A rank reports only its first step until it leaves the generation.
     is_unknown = state.generation.commit_status_unknown or waits.is_out_of_reach(state)
     is_unheard = state.generation.ranks_possibly_training and not state.generation.is_step_known
-    return step < state.newest_usable_step or is_unknown or bool(is_unheard)
+    return step < state.committed_step or is_unknown or bool(is_unheard)
 
 
 # ---------------------------------------------------------------- the last step
@@ -342,21 +342,16 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
 
 
 def _is_cut_short(state: JobState) -> bool:
-    """Return whether a stop has interrupted the code after the commit of a step, such as a section.
-    The newest memory checkpoint is then the newest state from which the training can continue."""
-    generation = state.generation
-    is_open = generation.complete_step is not None and generation.complete_step < generation.step
-    return is_open and state.has_memory_checkpoint
+    """Return whether a stop has had to interrupt a step, such as one with a long section. The
+    newest memory checkpoint is then the newest state from which the training can continue."""
+    return not state.recovery.faults and state.has_memory_checkpoint and _num_lost_steps(state) > 0
 
 
 def _num_lost_steps(state: JobState) -> int:
-    """Return how far the disk is behind the last generation. Steps that are wrong or not complete
-    are no loss."""
+    """Return how far the disk is behind the last generation. Wrong steps are no loss."""
     if state.plan is None or state.doubts_durable or state.is_distrusted:
         return 0
-    step, complete_step = state.generation.step, state.generation.complete_step
-    step = step if complete_step is None else min(step, complete_step)
-    return max(0, max(step, state.plan.resume_point.step) - _on_disk(state))
+    return max(0, max(state.generation.step, state.plan.resume_point.step) - _on_disk(state))
 
 
 def _give_up(draft: DecisionDraft, step: int, problem: str) -> None:

@@ -196,7 +196,7 @@ def _needs_scan(state: JobState, resume_point: ResumePoint | None, has_waited: b
     if resume_point is None:
         return may_be_newer or not scan.is_done
     in_memory = resume_point.kind is ResumeKind.MEMORY
-    is_newest = in_memory and resume_point.step >= state.newest_usable_step
+    is_newest = in_memory and resume_point.step >= state.committed_step
     return may_be_newer and not is_newest
 
 

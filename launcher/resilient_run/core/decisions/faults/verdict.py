@@ -5,8 +5,8 @@ exclude a slot, or end the job. The coordinator calls them only when every rank 
 dead. With half of the reports, an error that is only a consequence would look like the cause.
 
 **The same failure of the script at the same place twice ends the job,** unless a policy cures it
-with a new process or with other hardware. The job always repeats the code that has failed
-(job/completion.py), so both failures have the same step.
+with a new process or with other hardware. The job returns to a checkpoint from before the code that
+has failed, so both failures have the same step.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -221,7 +221,7 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
 
 def _is_late(state: JobState, fault: Fault) -> bool:
     """Return whether another rank has committed the step in which this fault came."""
-    return state.generation.complete_step == fault.step < state.generation.step
+    return state.generation.step == fault.step + 1
 
 
 def _details(fault: Fault) -> str:

@@ -61,9 +61,8 @@ The decisions keep the following promises, and the simulator checks their conseq
    generations would otherwise write different states for the same step.
 3. The root cause is chosen only when every rank has reported or is dead. With half of the reports,
    a broken connection would look like the cause of the death that broke it.
-4. The resume point is the newest step that every rank has finished (completion.py), and of which
-   every shard is available. It is computed from the reports, because an aborted collective may have
-   completed on only some of the ranks.
+4. The resume point is the newest step of which every shard is available. Ranks and nodes report
+   only copies of steps that all ranks have finished.
 5. If an unreachable node may have a newer step, the job waits for it for a limited time. A short
    network fault would otherwise lose committed steps.
 6. A plan discards all copies of steps after its resume point. A rank that used such a copy later
@@ -77,8 +76,8 @@ The decisions keep the following promises, and the simulator checks their conseq
    for none of these, so this policy must set a limit of its own.
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`). After `SizeFixed`,
     no plan has another size or another mesh.
-11. A job never begins again at step 0 if it has had a checkpoint, even a damaged one. The only
-    exception is a wrong state, an unfinished step or the loss of a rank's record, if its
+11. A job that has never had a checkpoint begins again at step 0. If it has had one, even a damaged
+    one, it ends instead. The only exception is a wrong state or the loss of a rank's record, if its
     checkpoints were only in memory and no usable one is left.
 
 Each policy states its further promises at the top of its module.

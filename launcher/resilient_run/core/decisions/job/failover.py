@@ -50,6 +50,7 @@ from resilient_run.core.decisions.state import (
     JobState,
     Roster,
     WorkerState,
+    shows_checkpoint,
     unranked_state_of,
 )
 
@@ -263,7 +264,8 @@ def _see_memories(
         else:
             rest.append(event)
     draft.set(in_memory={**draft.state.in_memory, **in_memory})
-    draft.set(is_young=draft.state.is_young and not draft.state.has_memory_checkpoint)
+    has_had_one = any(map(shows_checkpoint, draft.state.in_memory.values()))
+    draft.set(is_young=draft.state.is_young and not has_had_one)
     return tuple(rest)
 
 

@@ -50,12 +50,9 @@ from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults import hand_overs, progress
 from resilient_run.core.decisions.faults.verdict import (
-    MISSING_COPY,
     is_too_full_to_recover,
-    root_cause,
     why_no_start,
 )
-from resilient_run.core.decisions.job import completion
 from resilient_run.core.decisions.job.ending import end, end_drain
 from resilient_run.core.decisions.job.late_workers import extend_wait, worker_timeout_s
 from resilient_run.core.decisions.job.orders import (
@@ -470,7 +467,25 @@ def _for_newer_step(state: JobState, now_s: float, found: Found, by_s: float) ->
         return None
     if found.resume_point is None and state.is_distrusted and _has_had_no_copy(state):
         return None  # the job has given up all copies but checkpoints, and no node has one
+    if _is_known_to_be_newest(state, found.resume_point):
+        return None
     return _for_lost_nodes(state, now_s, found, by_s)
+
+
+def _is_known_to_be_newest(state: JobState, point: ResumePoint | None) -> bool:
+    """Return whether the nodes that have stayed show that the lost ones have no newer step.
+
+    After a fault, only checkpoints count, and all nodes take them together. So a node that has
+    stayed would have a part of a newer one.
+    """
+    assert state.plan is not None
+    if state.is_planned_end or not (state.generation.stepped and _has_witness(state)):
+        return False
+    if point is None and not _has_had_no_copy(state):
+        return False
+    step = 0 if point is None else point.step
+    steps = (copy.step for node in state.nodes for copy in state.memory_of(node))
+    return step >= max(steps, default=0) and step >= state.plan.resume_point.step
 
 
 def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
@@ -483,7 +498,7 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
     step, kind = (0, None) if point is None else (point.step, point.kind)
     is_live = kind is ResumeKind.MEMORY and not found.is_checkpoint
     is_sure = is_live or (kind is not None and not state.generation.commit_status_unknown)
-    is_newest = is_sure and step >= state.newest_usable_step
+    is_newest = is_sure and step >= state.committed_step
     leaving = [k for k in state.unranked.values() if k.status in INSIDE and not k.killed]
     # A rank reports only its first step while it is in a generation. So a rank that is still
     # leaving may be far ahead of the checkpoint.
@@ -511,7 +526,7 @@ def _without_resume_point(state: JobState, found: Found, result: SearchResult) -
     for policy in installed:
         if (answer := policy.without_resume_point(state)) is not None:
             return None if isinstance(answer, BeginAgain) else answer
-    may_begin_again = _has_had_no_copy(state) or completion.has_only_unfinished(state)
+    may_begin_again = _has_had_no_copy(state)
     if not any(policy.trusts_old_steps(state) for policy in installed):
         may_begin_again |= _has_no_good_step(state)
     may_begin_again |= state.has_own_checkpoints and not state.doubts_durable
@@ -531,44 +546,30 @@ def _has_had_no_copy(state: JobState) -> bool:
     """Return whether the job has lost its state before its first checkpoint, in memory or on disk.
     It may then begin again, because it discards nothing.
 
-    A node reports its memory checkpoints only when its ranks stop. So a node that has stayed with
-    the job must confirm that there were none.
+    A node reports its memory checkpoints only when its ranks stop. So if the job takes any, a node
+    that has stayed must confirm that there were none.
     """
+    is_known = not state.config.makes_copies or _has_witness(state)
+    return state.is_young and is_known and not state.doubts_durable
+
+
+def _has_witness(state: JobState) -> bool:
+    """Return whether a node of the last generation has stayed with the job."""
     assert state.plan is not None
     faults = state.recovery.faults
     lost = {fault.worker.node for fault in faults if fault.kind is FaultKind.NODE_LOST}
     lost |= state.recovery.signalled - state.records.asked
-    has_witness = bool(state.plan.nodes & (state.nodes.keys() - lost))
-    has_had_copy = state.doubts_durable or state.has_memory_checkpoint
-    return state.config.makes_copies and state.is_young and has_witness and not has_had_copy
+    return bool(state.plan.nodes & (state.nodes.keys() - lost))
 
 
 def _without_state(state: JobState, held: list[Group]) -> Ending:
     """Return the end of a job of which no whole step is left."""
     assert state.plan is not None
-    # Ranks may have died or been killed since the error. Then their ends have lost the state, and
-    # not the script. A copy that was missing in the restore is no error of the script either.
-    cause = root_cause(state.recovery.faults)
-    error = cause.error if cause is not None and cause.kind is FaultKind.RAISED else None
-    is_missing = error and error.type_name == MISSING_COPY and not state.generation.is_restored
-    if cause is not None and error is not None and _are_all_alive(state) and not is_missing:
-        return Ending(
-            Outcome.TRAIN_FUNCTION_FAILED,
-            f"step {cause.step} cannot be repeated, because no rank has a copy of the state "
-            "before it; --checkpoint-dir would have kept one",
-        )
     return Ending(
         Outcome.UNRECOVERABLE,
         _what_is_lost(held, state.plan)
-        or f"no copy of step {state.committed_step} is left, in memory or on disk: every rank "
-        "died or was changing its state; a memory checkpoint or --checkpoint-dir would have "
-        "kept one",
+        or "no checkpoint is left, in memory or on disk; --checkpoint-dir would have kept one",
     )
-
-
-def _are_all_alive(state: JobState) -> bool:
-    assert state.plan is not None
-    return state.roster.alive == full(state.plan.world_size)
 
 
 def _what_is_lost(held: list[Group], last: Plan) -> str:
@@ -617,8 +618,9 @@ def _next_plan(
         return Wait(WaitKind.STORE, "the store at which the ranks meet", by_s)
     if store is None:
         return Ending(Outcome.UNRECOVERABLE, "no store could be opened for the ranks to meet at")
-    # Nothing overwrites the wrong weights of a model outside of the train function.
-    begins_again = state.is_distrusted and resume_point.kind is ResumeKind.INITIAL
+    # Nothing overwrites the trained weights of a model outside of the train function.
+    has_trained = state.is_distrusted or state.committed_step > 0
+    begins_again = has_trained and resume_point.kind is ResumeKind.INITIAL
     renews = begins_again or is_too_full_to_recover(state.root_cause)
     seed = last.seed or round(1e9 * now_s)  # the nanoseconds of a clock are random enough for this
     plan = Plan(generation, (), store, resume_point, in_new_processes=renews, seed=seed)
@@ -657,7 +659,6 @@ def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
         is_start=0 < point.step <= first_step,
         faults=progress.faults(state, point),
         first_generation=state.first_generation_of(point.version),
-        unreported=completion.unreported_ranks(state, point),
         precautions=Precautions(way=state.rereading_way, keeps_size=state.keeps_size),
     )
 

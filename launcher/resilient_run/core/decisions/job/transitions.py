@@ -308,11 +308,13 @@ def _give_up_killed(draft: DecisionDraft) -> None:
 
 
 def is_held_outside(state: JobState) -> bool:
-    """Return whether the ranks that have left the generation have copies of its newest step."""
+    """Return whether the ranks that have left the generation have all that the others have."""
     if state.is_provisional:
         return True  # the job would return to the resume point anyway
+    if state.generation.stepped and not (state.is_planned_end or state.roster.finished):
+        return True  # after a fault, only the checkpoints count
     resumed = state.plan.resume_point.step if state.plan else 0
-    return newest_held(state) >= max(state.newest_usable_step, resumed)
+    return newest_held(state) >= max(state.committed_step, resumed)
 
 
 def _has_unreported_source(state: JobState) -> bool:

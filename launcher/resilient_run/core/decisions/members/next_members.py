@@ -105,7 +105,7 @@ def find_state(state: JobState, chosen: Membership) -> Found:
     whole = choose_copies(held)
     is_checkpoint = whole is None
     offers, unread = list[Offer](), dict[str, int]()
-    if whole is None or whole.step < state.newest_usable_step:
+    if whole is None or whole.step < state.committed_step:
         # The ranks lack the newest step. A node may have a newer checkpoint in its memory.
         own, held = held, held + memory_checkpoints_for(state, chosen)
         outside = outside_of(state, chosen)

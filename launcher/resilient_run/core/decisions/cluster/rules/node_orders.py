@@ -78,7 +78,7 @@ def enter_if_due(state: NodeState, now_s: float) -> Result:
         if known is not None and known.status not in INSIDE:
             workers[member.worker] = replace(
                 known, status=Status.ENTERED, slot=member.slot, generation=plan.generation,
-                step=plan.resume_point.step, state_copies=(), finished_step=None,
+                step=plan.resume_point.step, state_copies=(),
             )  # fmt: skip
     state = state.with_reentry(workers_before=state.inventory.workers, entered_s=now_s)
     state = state.with_inventory(workers=workers).with_plans(entered=plan.generation)

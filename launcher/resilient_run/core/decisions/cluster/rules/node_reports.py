@@ -126,7 +126,6 @@ def _note(workers: Mapping[Worker, WorkerReport], event: ev.Event) -> Mapping[Wo
                 status=Status.FINISHED if finished else Status.READY,
                 generation=event.generation,
                 step=event.step,
-                finished_step=event.finished_step,
                 state_copies=tuple(
                     state_copy.of(event.generation) for state_copy in event.state_copies
                 ),

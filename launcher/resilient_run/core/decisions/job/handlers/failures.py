@@ -6,13 +6,13 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import (
-    INSIDE,
     NEEDS_RANK,
     FaultKind,
     Harm,
     Outcome,
     Phase,
     Status,
+    Version,
     Worker,
 )
 from resilient.core.protocol.ranks import (
@@ -28,7 +28,6 @@ from resilient_run.core.decisions.faults.verdict import (
     root_cause,
     with_victims,
 )
-from resilient_run.core.decisions.job import completion
 from resilient_run.core.decisions.job.ending import note_successes
 from resilient_run.core.decisions.job.handlers.ranks import (
     ENDS_WITHIN_S,
@@ -37,7 +36,6 @@ from resilient_run.core.decisions.job.handlers.ranks import (
     is_beyond_resume_point,
     note_leaving,
     of_ranks,
-    rank_bit,
     unranked_left,
 )
 from resilient_run.core.decisions.job.orders import (
@@ -135,7 +133,7 @@ def _leave_failed(draft: DecisionDraft, events: Sequence[ev.WorkerFailed]) -> li
             by_rank.setdefault(rank, event)
     by_steps: dict[tuple[int | None, ...], list[int]] = {}
     for rank, event in by_rank.items():
-        by_steps.setdefault((event.step, event.finished_step, event.durable_step), []).append(rank)
+        by_steps.setdefault((event.step, event.durable_step), []).append(rank)
     left: set[int] = set()
     for ranks in by_steps.values():
         groups = groups_of((rank, by_rank[rank].state_copies) for rank in sorted(ranks))
@@ -173,11 +171,22 @@ def _note_finding(draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
         draft.set(rereading_way=max(state.rereading_way, error.rereading.way))
         end_without_fault(draft, str(error.rereading))
     elif error.lost_records is not None:
-        completion.give_up_step(draft, error.lost_records)
+        _give_up_step(draft, error.lost_records.step)
         end_without_fault(draft, str(error.lost_records))
     else:
         return False
     return True
+
+
+def _give_up_step(draft: DecisionDraft, step: int) -> None:
+    """Return to a checkpoint before this step, or else to step 0, because the record of a rank was
+    lost with its node and the next node."""
+    state = draft.state
+    assert state.plan is not None
+    before = Version.last_of(step - 1)
+    kept = [pair for pair in state.resumed_from if pair[1] < before]
+    draft.set(resumed_from=(*kept, (state.plan.generation + 1, before)))
+    draft.keep_only_checkpoints()
 
 
 def on_exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
@@ -198,7 +207,6 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
     """Remove the workers whose processes have ended, and return the faults of the ranks."""
     living = draft.state.living_among(event.worker for event in events)
     members, observed = [], []
-    by_step: dict[int | None, list[Worker]] = {}
     for event in events:
         if (known := living.pop(event.worker, None)) is None:
             continue
@@ -208,7 +216,6 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
             continue
         members.append(event.worker)
         note_optimizer_steps(draft, event)
-        by_step.setdefault(event.finished_step, []).append(event.worker)
         draft.set_generation(is_step_known=True)
         if known.status is Status.RESTORED and is_beyond_resume_point(draft, event.step):
             count_step(draft, event.step)
@@ -227,8 +234,6 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
                 in_section=event.in_section,
             )
             observed.append(Observed(fault, event.in_abort))
-    for finished_step, workers in by_step.items():
-        completion.note_finished(draft, draft.bits(workers), finished_step)
     draft.drop(members)
     return observed
 
@@ -237,8 +242,6 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
     """Handle the end of a spare, or of a replacement that has no rank yet."""
     draft.drop([event.worker])
     abort_without_donors(draft, [event.worker])
-    if known.status in INSIDE and draft.state.is_current(known.generation):  # its node was lost
-        completion.note_finished(draft, rank_bit(draft, event.worker), event.finished_step)
     if known.killed:
         return
     draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")

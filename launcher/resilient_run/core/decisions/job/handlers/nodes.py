@@ -17,7 +17,6 @@ from resilient_run.core.decisions.faults.progress import count_step
 from resilient_run.core.decisions.faults.verdict import (
     root_cause,
 )
-from resilient_run.core.decisions.job import completion
 from resilient_run.core.decisions.job.handlers.failures import abort_without_donors
 from resilient_run.core.decisions.job.handlers.progress import ask_for_mesh
 from resilient_run.core.decisions.job.handlers.ranks import (
@@ -37,6 +36,7 @@ from resilient_run.core.decisions.policy import (
     tell,
 )
 from resilient_run.core.decisions.state import (
+    shows_checkpoint,
     unranked_state_of,
 )
 
@@ -101,10 +101,9 @@ def on_node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
                 inside |= rank_bit(draft, report.worker)
             if is_beyond_resume_point(draft, report.step):
                 count_step(draft, report.step)
-            completion.note_finished(draft, rank_bit(draft, report.worker), report.finished_step)
     draft.know_progress(event)
     draft.set(managed=draft.state.managed or event.managed)
-    draft.set(is_young=draft.state.is_young and not event.in_memory)
+    draft.set(is_young=draft.state.is_young and not shows_checkpoint(event.in_memory))
     ask_for_mesh(draft, event.parallel)
     roster = draft.state.roster
     # The report of the node lists its ranks that are still in the generation. All its other ranks
@@ -223,7 +222,7 @@ def on_delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
 def on_in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
     draft.own("in_memory")[event.node] = event.state_copies
-    draft.set(is_young=draft.state.is_young and not event.state_copies)
+    draft.set(is_young=draft.state.is_young and not shows_checkpoint(event.state_copies))
 
 
 def on_room_for_spares(draft: DecisionDraft, event: ev.RoomForSpares) -> None:

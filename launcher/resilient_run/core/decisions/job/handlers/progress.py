@@ -100,7 +100,6 @@ def on_joined(draft: DecisionDraft, event: ev.WorkerJoined, who: Reporters) -> N
 def on_restored(draft: DecisionDraft, event: ev.WorkerRestored, who: Reporters) -> None:
     draft.put(who.ranks & draft.state.roster.inside, Status.RESTORED)
     draft.set(has_own_checkpoints=event.has_own_checkpoints)
-    draft.set_generation(has_found_records=True)
     _note_timeout(draft, event.timeout_s)
 
 

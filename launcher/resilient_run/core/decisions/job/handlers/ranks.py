@@ -20,7 +20,6 @@ from resilient.core.protocol.ranks import (
 )
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults.progress import count_step
-from resilient_run.core.decisions.job import completion
 from resilient_run.core.decisions.policy import (
     Handler,
 )
@@ -86,8 +85,6 @@ def unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFail
     if known.status not in INSIDE or reported.generation != known.generation:
         return
     draft.know(reported.step, reported.durable_step)
-    if draft.state.is_current(reported.generation):
-        completion.note_finished(draft, rank_bit(draft, reported.worker), reported.finished_step)
     state_copies = draft.usable(reported.state_copies, reported.generation)
     draft.change(reported.worker, status=Status.READY, state_copies=state_copies)
     if isinstance(reported, ev.WorkerFailed) and reported.error.ends_process:
@@ -115,7 +112,6 @@ def note_leaving(draft: DecisionDraft, event: Leaving, who: Reporters, status: S
         draft.set_generation(is_step_known=True)
         if ranks & roster.restored and is_beyond_resume_point(draft, event.step):
             count_step(draft, event.step)
-        completion.note_finished(draft, ranks, event.finished_step)
         groups = who.groups
         if groups is None:
             groups = [(span, event.state_copies) for span in spans(ranks)]
