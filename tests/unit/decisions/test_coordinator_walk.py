@@ -123,8 +123,6 @@ def _no_check(state: JobState, generation: int) -> bool:
     return True
 
 
-
-
 @pytest.mark.parametrize(
     ("where", "name", "mutant"),
     [

@@ -212,9 +212,7 @@ def test_each_leader_is_told_what_the_node_runs() -> None:
     agent.store()
     (effect,) = agent.tell(nm.Changed(ch.LeaderChanged("n1", 3)))
     joined = inventory(effect)
-    left = WorkerReport(
-        W0, Status.READY, Slot("n0", 0), 3, 5, (StateCopy(5, "live", 3), held[1])
-    )
+    left = WorkerReport(W0, Status.READY, Slot("n0", 0), 3, 5, (StateCopy(5, "live", 3), held[1]))
     assert joined.workers[0] == left
 
 

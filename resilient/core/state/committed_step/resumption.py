@@ -140,7 +140,7 @@ class Resumption:
         assert live.committed is not None
         snapshot, peers = live.committed.snapshot, self._context.peers()
         try:
-            record = live.rank_state.settle(peers, resume_point.unreported, handled)
+            record = live.rank_state.settle(peers, handled=handled)
         except RecordsLost as lost:
             self._sources.give_up()
             if resume_point.kind is ResumeKind.MEMORY:
