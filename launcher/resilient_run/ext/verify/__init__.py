@@ -34,5 +34,4 @@ def preloaded_modules(options: Options) -> Iterator[str]:
     if options.verify_every:
         yield "resilient.ext.verify.worker"
         yield "resilient.ext.verify.call"
-        yield "resilient.ext.verify.state"
         yield "resilient.ext.verify.checks"
