@@ -54,7 +54,6 @@ class _Continuation(msgspec.Struct, frozen=True):
     generators: Generators | None
     records: list[tuple[int, bytes]]
     own_records: list[tuple[Version, RankRecord]]
-    open_steps: set[int]
     image: HeldImage
 
 
@@ -105,7 +104,6 @@ def start_again(
                 generators=generators,
                 records=log.borrowed,
                 own_records=list(log.in_process.items()),
-                open_steps=log.open_steps,
                 image=image,
             )
             file = files.enter_context(open(memfd_create("resilient-continuation"), "wb"))
@@ -190,7 +188,6 @@ def continue_order(fds: Sequence[int], context: ProcessContext) -> wire.Start | 
     context.protected.borrow_records(rest.records)
     context.protected.records.in_process = dict(rest.own_records)
     context.protected.borrow_parts(rest.image.open(fds[1]))
-    context.protected.records.open_steps = rest.open_steps
     for fd in fds:
         os.close(fd)
     return start

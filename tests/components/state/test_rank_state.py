@@ -484,7 +484,6 @@ class Ranks:
     def restore(self, snapshot: StateSnapshot, records: list, **options) -> list[dict]:
         for state, record in zip(self.states, records, strict=True):
             state.restore(snapshot, record)
-            state.note_finished([record] if record else [])
         self.together(partial(RankState.settle, **options))
         return list(map(vars, self.stats))
 
@@ -555,18 +554,6 @@ def test_all_ranks_go_back_for_a_loss_that_the_script_has_not_accepted(monkeypat
     new = Ranks(monkeypatch, 2)
     new.restore(snapshot, [records[0], None], handled=handled)
     assert new.errors == [(LostRecords(2, ((1, 1),)), sorted({*ALL} - {*handled}))] * 2
-
-
-@pytest.mark.parametrize("has_record", [False, True])
-def test_a_rank_without_a_report_must_have_left_a_record(monkeypatch, has_record):
-    """This also holds if the job continues without this rank."""
-    snapshot, records = trained(monkeypatch, 3)
-    new = Ranks(monkeypatch, 2)
-    for state, record in zip(new.states, records, strict=False):
-        state.restore(snapshot, record)
-    new.states[0].note_finished(records if has_record else records[:2])
-    new.together(partial(RankState.settle, unreported=((2, 2),), handled=ALL))
-    assert new.errors == ([] if has_record else [(LostRecords(2, ((2, 2),)), [])] * 2)
 
 
 @pytest.mark.parametrize("has_derived_random", [False, True])

@@ -690,7 +690,6 @@ class Restoration:
             generators_of = first, of_first
         is_shard = not self._old.is_whole
         state.restore(snapshot, data, generators_of, self._old.owned_names, is_shard=is_shard)
-        state.note_finished(found)
 
     def _inherited(self, records: Iterable[bytes]) -> dict[int, bytes]:
         """Return the newest record from another mesh for each old rank that has an heir."""

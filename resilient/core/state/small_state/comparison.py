@@ -7,7 +7,7 @@ different from then on.
 
 import zlib
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Any
 
 import msgspec
@@ -32,9 +32,7 @@ class ValueSummary(msgspec.Struct, frozen=True, array_like=True):
         buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
         large: the values and buffers that are too large for a record.
         gone: the ranks whose records are gone.
-        finished: the old ranks of whose records these ranks have seen one.
         is_flagged: see `RankState.flag`.
-        was_open: see `RecordLog.note_open`.
     """
 
     checksums: dict[str, int] | None
@@ -42,9 +40,7 @@ class ValueSummary(msgspec.Struct, frozen=True, array_like=True):
     buffers: dict[str, int] = {}
     large: frozenset[str] = frozenset()
     gone: Spans = ()
-    finished: Spans = ()
     is_flagged: bool = False
-    was_open: bool = False
 
 
 EMPTY = ValueSummary({}, frozenset())
@@ -107,19 +103,14 @@ def _summary_of(data: bytes) -> ValueSummary:
 def _merged(encoded: Collection[bytes]) -> ValueSummary:
     """Return one summary that stands for these. It does not matter if they share some ranks."""
     summaries = list(map(_summary_of, encoded))
-
-    def joined(of_summaries: Iterable[Spans]) -> Spans:
-        return spans(from_spans(span for ranks in of_summaries for span in ranks))
-
+    gone = from_spans(span for summary in summaries for span in summary.gone)
     return ValueSummary(
         next((summary.checksums for summary in summaries if summary.checksums is not None), None),
         _differing_in(summaries),
         {key: number for summary in summaries for key, number in summary.buffers.items()},
         frozenset[str]().union(*(summary.large for summary in summaries)),
-        joined(summary.gone for summary in summaries),
-        joined(summary.finished for summary in summaries),
+        spans(gone),
         any(summary.is_flagged for summary in summaries),
-        any(summary.was_open for summary in summaries),
     )
 
 

@@ -24,7 +24,6 @@ from msgspec.structs import replace
 from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import LostRecords, StateCopy
 from resilient.core.protocol.node_memory.loose import LooseImages
-from resilient.core.protocol.ranks import Ranks, Spans, from_ranks, from_spans, spans
 from resilient.core.state.encoding import Node, encode
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
 from resilient.core.state.objects.values import dump, load
@@ -37,7 +36,6 @@ from resilient.core.state.small_state.record import (
     RankRecord,
     StateDigest,
     Values,
-    outline_of,
     record_of,
 )
 from resilient.core.state.small_state.record_log import RecordLog
@@ -124,7 +122,6 @@ class RankState:
         self._random = None if has_derived_random else RandomState()
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
-        self._finished: Ranks = 0  # see `note_finished`
         self._new: Values = {}  # see `find_new_fields`
         self._restored: _Restored  # set by `restore`
 
@@ -300,26 +297,19 @@ class RankState:
             )
         return None
 
-    def note_finished(self, records: Iterable[bytes]) -> None:
-        """Note all records of the restored step that this rank has seen. Each of them shows that
-        its rank has finished the step."""
-        layout, outlines = self._restored.reference.layout, map(outline_of, records)
-        self._finished = from_ranks({r.rank for r in outlines if r.layout == layout})
-
     def _lacking_in(self, values: Values) -> Values:
         """Return a mark for each field of the objects that only some ranks have, and of which these
         values have nothing. Such an object begins again."""
         lacking = set(self._comparison.of_some).difference(map(object_of, values))
         return {key: b"" for key in self.fields.first if object_of(key) in lacking}
 
-    def settle(self, group: Any, unreported: Spans = (), handled: Collection[str] = ()) -> bytes:
+    def settle(self, group: Any, handled: Collection[str] = ()) -> bytes:
         """Compare the restored values of all ranks. Collective.
 
         Only now is the restored record kept as this rank's own. Before, it may have values of the
         reference that turn out to differ between the ranks.
 
         Args:
-            unreported: see `ResumePoint`.
             handled: the names of the objects whose loss the script accepts.
 
         Returns:
@@ -334,15 +324,10 @@ class RankState:
         else:
             values = without_buffers(own.values)
             summary = ValueSummary({key: zlib.crc32(data) for key, data in values.items()}, known)
-        was_open = bool(unreported) and step in self.records.open_steps
-        summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
-        summary = replace(summary, is_flagged=self.flag(), was_open=was_open)
+        summary = replace(summary, is_flagged=self.flag())
         of_all = self._comparison.exchange(None if summary == EMPTY else summary, group)
         self.was_flagged = of_all.is_flagged
         is_resized = reference.layout != self._layout
-        shown = 0 if of_all.was_open else from_spans(of_all.finished)
-        if unfinished := from_spans(unreported) & ~shown:
-            raise RecordsLost(LostRecords(step, spans(unfinished)), ())
         if of_all.gone and not is_resized and (names := self._of_each_rank().difference(handled)):
             raise RecordsLost(LostRecords(step, of_all.gone), names)
         if own is None and not is_resized and GENERATORS not in handled:

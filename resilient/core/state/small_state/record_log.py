@@ -33,7 +33,6 @@ class RecordLog:
             step. They are kept until a restore is complete.
         local_rank: says which records in the store of the node are this rank's own. None: the
             process has not protected anything yet, so none of them are.
-        open_steps: the last steps after whose commit the body of the loop has gone on.
         may_publish: returns whether the record of a step may leave the process.
 
     Args:
@@ -46,7 +45,6 @@ class RecordLog:
         self.in_process: dict[Version, RankRecord] = {}
         self.borrowed: list[tuple[int, bytes]] = []
         self.local_rank: int | None = None
-        self.open_steps: set[int] = set()
         self.may_publish: Callable[[int], bool] = lambda step: True
         self._note, self._node_store = note, store
         self._sender: RecordSender | None = None
@@ -61,11 +59,6 @@ class RecordLog:
     def digests(self) -> tuple[StateDigest, ...]:
         """The digests in the record of the committed step."""
         return self.committed.digests
-
-    def note_open(self, step: int) -> None:
-        """Note that the body of the loop goes on after the commit of a step. The record of a lost
-        rank then does not show that this rank has finished the step."""
-        self.open_steps = {step} | (self.open_steps & {step - 1})
 
     def free(self) -> None:
         """Forget all records of this process, because the job has finished."""
