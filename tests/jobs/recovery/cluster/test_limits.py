@@ -228,7 +228,6 @@ def test_the_store_returns_the_memory_of_a_continuation_and_that_of_all_images_a
     options = "--standalone", "--nproc-per-node=2", "--memory-checkpoint-every=16"
     whole = launcher(*options, "--checkpoint-dir=checkpoints", script)
     assert whole.wait() == 0, whole.stderr
-    # Only the store has the records of step 16 after the second fault, because a page has 8.
     faults = "--inject=kill:rank=1,step=9", "--inject=kill:step=28"
     env = {"RLIMIT_FSIZE": str(20 << 20)}
     run = launcher(*options, "--new-processes", *faults, script, env=env)

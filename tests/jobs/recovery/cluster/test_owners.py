@@ -22,7 +22,8 @@ pytestmark = pytest.mark.slow
 
 
 def test_the_node_of_rank_0_is_lost_for_good(launcher, etcd, tmp_path: Path) -> None:
-    job = Nodes(launcher, etcd.endpoint, tmp_path / "out", "hold", max_nodes=2, script=SCRIPT)
+    keywords = {"max_nodes": 2, "script": SCRIPT, "options": ("--commits=all",)}
+    job = Nodes(launcher, etcd.endpoint, tmp_path / "out", "hold", **keywords)
     agents = job.start(), job.start()
     wait_until(lambda: len(list(job.out.glob("held-*"))) == 2, "the ranks stop", job.seen)
     (pid,) = (int(path.name.split("-")[2]) for path in job.out.glob("held-0-*"))

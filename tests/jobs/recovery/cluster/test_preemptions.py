@@ -56,12 +56,11 @@ def test_a_size_that_lacks_host_memory_costs_no_slot(launcher, etcd, unbroken, t
 
 @pytest.mark.slow
 def test_a_stop_after_a_failed_size_saves_every_rank(launcher, etcd, unbroken, tmp_path):
-    """The survivor has had rank 1, and has tried rank 0. The fault comes before the first memory
-    checkpoint, so the job has committed each step."""
+    """The survivor has had rank 1, and has tried rank 0."""
     directory = tmp_path / "checkpoints"
     options = "--nnodes=1:2", *OPTIONS, f"--checkpoint-dir={directory}"
     job = HeldNodes(
-        launcher, etcd.endpoint, tmp_path / "out", "--layout=ddp", "--other-data=1", "--hold", "6",
+        launcher, etcd.endpoint, tmp_path / "out", "--layout=ddp", "--other-data=1", "--hold", "8",
         script=SCRIPT, options=options,
     )  # fmt: skip
     job.start(), job.start()
@@ -72,7 +71,7 @@ def test_a_stop_after_a_failed_size_saves_every_rank(launcher, etcd, unbroken, t
     assert survivor.wait() == 75, job.seen()
     job.arguments = job.arguments[:-2]
     run = Run.of_agents([job.start(), job.start()], job.out)
-    assert run.code == 0 and run.plans()[-1].resume_point.step == 6, job.seen()
+    assert run.code == 0 and run.plans()[-1].resume_point.step == 8, job.seen()
     assert_same_state(run, unbroken("--layout=ddp", script=SCRIPT, num_ranks=2))
 
 

@@ -181,7 +181,7 @@ def test_the_last_checkpoint_has_the_small_state_of_a_lost_node(
 ):
     argument, directory = "--layout=ddp", f"--checkpoint-dir={tmp_path / 'checkpoints'}"
     job = HeldNodes(
-        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "6",
+        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "8",
         script=SCRIPT, options=("--nnodes=2:2", "--hang-timeout=off", "--spares=0", directory),
     )  # fmt: skip
     job.start(), job.start()
@@ -191,5 +191,5 @@ def test_the_last_checkpoint_has_the_small_state_of_a_lost_node(
     stays.signal(signal.SIGTERM)
     assert stays.wait() == 75, job.seen()
     run = launch(directory, script=SCRIPT, arguments=(argument,), num_ranks=2).wait()
-    assert run.code == 0 and run.plans()[0].resume_point.step == 6, run.text()
+    assert run.code == 0 and run.plans()[0].resume_point.step == 8, run.text()
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=2))

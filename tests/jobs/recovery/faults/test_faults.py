@@ -136,14 +136,14 @@ def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
 
 @pytest.mark.slow
 def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
-    """Every survivor is past the step and before the commit, so the job returns to a copy."""
+    """Every survivor has made its optimizer step, so only a copy has the checkpoint."""
     injections = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
     neutral = ("--logged-loss",)
     recovered_briefly(launch, unbroken, *injections, neutral=neutral, num_ranks=3, generations=4)
 
 
 @pytest.mark.slow
-def test_sections_commit_before_their_collectives(launch, unbroken):
+def test_killed_after_a_section_with_a_collective(launch, unbroken):
     neutral = ("--section-every", "5", NOISE)
     run = recovered_briefly(launch, unbroken, "--inject=kill:rank=1,step=6", neutral=neutral)
     assert_few_steps_repeated(run, 6)
@@ -314,15 +314,6 @@ def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, device, kind)
     assert "again at step 10" in run.stderr and "Traceback" in run.stderr, run.text()
 
 
-@pytest.mark.slow
-def test_all_ranks_at_once_without_a_copy_stops_with_a_clear_word(launch):
-    job = at_gate(launch, "--memory-checkpoint-every=0", num_ranks=2)
-    kill_at_once(job, 0, 1)
-    run = open_gate(job)
-    assert run.code == 70, run.text()
-    assert "--checkpoint-dir" in run.stderr, run.text()
-
-
 @pytest.mark.parametrize("kind", [slow("memory"), "disk"])
 def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, kind):
     """The random numbers of the dropout are those of each rank at the step of the checkpoint."""
@@ -391,14 +382,10 @@ def test_below_the_minimum_the_job_stops(launch):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raise", "stop", slow("kill"), "hang-in-python"])
 def test_world_of_one(launch, unbroken, kind):
-    """A lone rank that raises goes on with its own state, if it has committed the step. After every
-    other fault, it has only the checkpoint in the memory of the node."""
+    """The job takes a checkpoint before step 10, which is the last one of its epoch."""
     options = (f"--inject={kind}:rank=0,step=15", *([HANG] if kind in HANGS else []))
     run = recovered(launch, unbroken, *options, num_ranks=1)
-    if kind == "raise":
-        assert_few_steps_repeated(run, 15)
-    else:  # the job makes a copy before step 10, which is the last one of its epoch
-        assert 9 <= run.plans()[-1].resume_point.step < 15, run.text()
+    assert 9 <= run.plans()[-1].resume_point.step <= 15, run.text()
 
 
 @pytest.mark.slow

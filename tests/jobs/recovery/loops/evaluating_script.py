@@ -9,16 +9,12 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.support.waiting import wait_at_gate
 
 NUM_SAMPLES, NUM_STEPS = 52, 14  # two epochs on two ranks
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--broken", action="store_true", help="evaluate in a section, which raises")
-parser.add_argument(
-    "--linger", type=int, action="append", default=[], help="rank 0 evaluates longer after it"
-)
 ARGS = parser.parse_args()
 
 
@@ -40,13 +36,6 @@ def make_net() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 16), nn.ReLU(), nn.Linear(16, 3))
 
 
-def wait_aborted(job: resilient.Job) -> None:
-    marker = ARGS.out / f"lingered-{job.step}"
-    if not marker.exists():
-        wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
-        marker.touch()
-
-
 @resilient.train
 def main(job: resilient.Job) -> None:
     model, data = DDP(job.build(make_net)), Data()
@@ -63,9 +52,6 @@ def main(job: resilient.Job) -> None:
                 with job.section("evaluate"):
                     raise AttributeError("no such metric")
             if not ARGS.broken and job.step % 4 == 0 < job.step:
-                if job.rank == 0 and job.step in ARGS.linger:
-                    # The other rank goes on and is killed. This one evaluates until it knows that.
-                    wait_aborted(job)
                 with open(ARGS.out / f"evaluated-{job.rank}", "a") as told:
                     num_samples = sum(len(inputs) for inputs, _ in seen)
                     told.write(f"{job.step} {num_samples}\n")

@@ -8,7 +8,6 @@ from tests.jobs.recovery.harness import assert_few_steps_repeated
 
 SAVES = """
 import os, signal, sys, torch, resilient
-from tests.support.waiting import wait_at_gate
 
 def save(model, name):
     if os.environ["RANK"] == "0":
@@ -28,14 +27,12 @@ def main(job):
             if job.rank == 0:
                 torch.save(model.state_dict(), f"top-{epoch}.pt")
             for x in loader:
-                open(f"began-{job.step}-{job.rank}", "a").close()
                 optimizer.zero_grad()
                 model(x).square().mean().backward()
                 optimizer.step()
                 if job.step == 5 and job.rank == 0:
                     open("last.pt", "w").close()
                     if "kill" in sys.argv and not job.generation:
-                        wait_at_gate(lambda: os.path.exists("began-6-1"))
                         os.kill(os.getpid(), signal.SIGKILL)
                     torch.save(model.state_dict(), "last.pt")
         save(model, f"phase-{phase}.pt")
@@ -47,8 +44,8 @@ main()
 def test_the_files_of_the_script_are_those_of_a_job_without_a_fault(
     launch, unbroken, shared_script
 ):
-    """Rank 0 dies in a save, when rank 1 has committed the step. The next fault repeats the saves
-    before the first loop, between the loops, and at the top of the epoch."""
+    """Rank 0 dies in a save. The next fault repeats the saves before the first loop, between the
+    loops, and at the top of the epoch."""
     keywords = {"script": shared_script(SAVES), "num_ranks": 2}
     run = launch("--inject=kill:rank=1,step=10", arguments=("kill",), **keywords).wait()
     assert run.code == 0 and not run.warnings, run.text()

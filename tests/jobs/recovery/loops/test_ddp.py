@@ -71,13 +71,7 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, tmp
         tmp_path / "model.pt"
     )  # not the best weights, which are loaded at the end
     torch.testing.assert_close(exported, final_state(expected.out)["last"], rtol=0, atol=0)
-    assert logged(run, "batch") == logged(expected, "batch")
-    both = zip(logged(run, "after"), logged(expected, "after"), strict=True)
-    missing = [set(right).difference(lines) for lines, right in both]
-    if any(missing):  # a rank that waited for the gradients of a step when another one had them
-        assert sum(map(len, missing)) == 1, missing
-        return
-    for kind in ("loop", "samples", "epoch", "end"):
+    for kind in ("batch", "after", "loop", "samples", "epoch", "end"):
         assert logged(run, kind) == logged(expected, kind), kind
 
 

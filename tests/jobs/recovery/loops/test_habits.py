@@ -12,9 +12,7 @@ from tests.jobs.recovery.harness import assert_few_steps_repeated, assert_same_s
 SCRIPT = Path(__file__).with_name("evaluating_script.py")
 
 
-def test_a_committed_evaluation_is_not_made_again(launch, unbroken):
-    """Rank 1 reaches step 10 only with rank 0's gradients of step 9. So both ranks have committed
-    the evaluated step 8. Only a return to a copy from before this step repeats its evaluation."""
+def test_only_the_evaluations_after_the_checkpoint_are_made_again(launch, unbroken):
     expected = unbroken(script=SCRIPT, num_ranks=2)
     run = launch("--inject=kill:rank=1,step=10", script=SCRIPT, num_ranks=2).wait()
     assert run.code == 0, run.text()
@@ -24,26 +22,6 @@ def test_a_committed_evaluation_is_not_made_again(launch, unbroken):
         told = [(one.out / f"evaluated-{rank}").read_text().splitlines() for rank in range(2)]
         assert told == [[f"{step} 26" for step in steps]] * 2  # each rank reads half of the samples
     assert_same_state(run, expected)
-
-
-@pytest.mark.slow
-def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(launch, unbroken):
-    """The evaluation comes before the commit. Rank 1 has committed the step, and is killed.
-
-    The job has no checkpoint to return to, so rank 0 finishes the evaluation.
-    """
-    faults = (
-        "--inject=kill:rank=1,step=5",
-        "--inject=kill:rank=1,step=9",
-        "--memory-checkpoint-every=0",  # rank 1 would wait for rank 0 before it dies
-    )
-    lingers = ("--linger=4", "--linger=8")
-    run = launch(*faults, script=SCRIPT, arguments=lingers, num_ranks=2).wait()
-    assert run.code == 0 and run.generations == 3, run.text()
-    assert len(list(run.out.glob("lingered-*"))) == 2, run.text()
-    steps = [its["plan"]["resume_point"]["step"] for its in run.effects("PublishPlan")[1:]]
-    assert steps == [5, 9], run.text()
-    assert_same_state(run, unbroken(script=SCRIPT, num_ranks=2))
 
 
 @pytest.mark.slow

@@ -14,7 +14,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.nn.parallel import DistributedDataParallel
 
 import resilient
 from tests.support.waiting import wait_at_gate
@@ -45,7 +44,7 @@ class Momentum(torch.optim.Optimizer):
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--replicas", choices=["ddp", "hsdp"], help="by default there are none")
+    parser.add_argument("--hsdp", action="store_true", help="each shard has a replica")
     parser.add_argument("--fault", action="append", default=[], help="KIND:AT:RANK:STEP")
     parser.add_argument("--average", action="store_true")
     parser.add_argument("--skip", type=int, help="this step has no optimizer step")
@@ -56,8 +55,7 @@ def parse() -> argparse.Namespace:
 ARGS = parse()
 HIDDEN = ARGS.hidden
 FAULTS = [fault.split(":") for fault in ARGS.fault]
-# Without copies in memory, a rank needs no other one between its backward pass and the next batch.
-PARALLEL = resilient.Parallel(shard_data=2 if ARGS.replicas else True, copy_every=0)
+PARALLEL = resilient.Parallel(shard_data=2 if ARGS.hsdp else True, copy_every=0)
 ASIDE: Any = None
 
 
@@ -77,15 +75,10 @@ def fault(job: resilient.Job, at: str) -> None:
 
 
 def strike(job: resilient.Job, kind: str, at: str) -> None:
-    if kind.startswith("late-"):  # once the ranks without a fault have committed this step
-        healthy = set(map(str, range(job.world_size))) - {rank for _, _, rank, _ in FAULTS}
-        others = [ARGS.out / f"committed-{rank}-{job.step + 1}" for rank in healthy]
-        wait_at_gate(lambda: all(map(Path.exists, others)))
-    if kind in ("raise", "collective"):  # once every rank has committed the step before
-        begun = [ARGS.out / f"begun-{rank}" for rank in range(job.world_size)]
-        line = f"{job.step}\n"
-        wait_at_gate(lambda: all(path.exists() and line in path.read_text() for path in begun))
-    if kind.endswith("kill"):
+    # Wait until each rank knows the result of the vote after the step before.
+    begun = f"begun-{job.generation}-{job.step}-*"
+    wait_at_gate(lambda: len(list(ARGS.out.glob(begun))) == job.world_size)
+    if kind == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "collective":
         # A peer's collective is broken at its side: a rank that is interrupted goes the same way.
@@ -99,16 +92,13 @@ def build(job: resilient.Job) -> nn.Module:
     torch.manual_seed(0)
     layers = nn.Linear(WIDTH, HIDDEN), nn.Dropout(0.2), nn.Tanh(), nn.Linear(HIDDEN, WIDTH)
     model = nn.Sequential(*layers).to(job.device)
-    if ARGS.replicas == "ddp":
-        return DistributedDataParallel(model)
     return fully_shard(model, mesh=job.data_mesh)
 
 
-@resilient.train(parallel=None if ARGS.replicas == "ddp" else PARALLEL)
+@resilient.train(parallel=PARALLEL)
 def main(job: resilient.Job) -> None:
     global ASIDE
     ASIDE = dist.new_group()
-    fault(job, "set-up")
     modules = {"model": build(job)} | ({"average": build(job)} if ARGS.average else {})
     model = modules["model"]
     optimizer = Momentum(model.parameters(), lr=0.05)
@@ -120,10 +110,9 @@ def main(job: resilient.Job) -> None:
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
     optimizer.in_the_middle = lambda: fault(job, "middle")
-    job._call.steps.hooks.after_step.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))
     for _ in job.epochs(1):
         for x in loader:
-            note(f"begun-{job.rank}", f"{job.step}")
+            (ARGS.out / f"begun-{job.generation}-{job.step}-{job.rank}").touch()
             fault(job, "batch")
             x = x.to(job.device)
             (model(x) - x.roll(1, 1)).square().mean().backward()

@@ -376,8 +376,6 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
     """A replica writes the shard instead. Without one, the job writes its memory checkpoint."""
     options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
     options += "--memory-checkpoint-every=3"
-    # If rank 1 heard of the stop too late, the job would reach the memory checkpoint of step 5.
-    # Step 4 has none, but is committed in each mode.
     toy = f"drain:before:0:4 await-drain:before:1:4 {kind}:persist_last:1:FROM"
     job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy)
     assert job.wait() == (74 if steps == {3} else 75), job.stderr
@@ -406,14 +404,13 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
 
 
 @pytest.mark.slow
-def test_a_lost_shard_without_a_checkpoint_ends_the_job_with_a_clear_word(launcher, tmp_path):
+def test_a_lost_shard_without_a_checkpoint_lets_the_training_begin_again(launcher, whole, tmp_path):
     job = alone(
         launcher, tmp_path / "out", (1, 3, 1), "shard_data=True, copy_every=0",
         "--memory-checkpoint-every=0", TOY="kill:before:1:2",
     )  # fmt: skip
-    assert job.wait() == 70
-    told = "shard 1 of 3 (pp 0, dp 1, tp 0 of pp 1 x dp 3 x tp 1) is lost"
-    assert told in job.stderr and "--checkpoint-dir" in job.stderr, job.stderr
+    assert job.wait() == 0 and "the training begins again" in job.stderr, job.stderr
+    compare(tmp_path / "out", whole(SHARDED, (1, 3, 1)), exactly=True)
 
 
 @pytest.mark.slow
@@ -468,14 +465,15 @@ def resume_points(job: Run) -> list[tuple[str, int]]:
     ],
 )
 def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, whole, tmp_path):
-    """The second fault comes before a new checkpoint. Each replica has its own random numbers."""
+    """Each replica has its own random numbers."""
     ranks = range(mesh[0] * mesh[1] * mesh[2])
     toy = f"{kills(ranks, 7)} {kills(ranks, 7).replace('before', 'after')}"
     out = tmp_path / "out"
     options = "--memory-checkpoint-every=3"
     job = alone(launcher, out, mesh, parallel, *options, TOY=toy, NOISE="1")
     assert job.wait() == 0, job.stderr
-    assert len(resume_points(job)) >= 2 and set(resume_points(job)) == {("memory", 6)}, job.stderr
+    first, *later = resume_points(job)
+    assert first == ("memory", 6) and later and {*later} <= {first, ("memory", 7)}, job.stderr
     assert_all_struck(out, toy)
     compare(out, whole(parallel, mesh, NOISE="1"), exactly=True)
 

@@ -132,7 +132,7 @@ def test_replicas_that_drift_apart_are_refused(launch) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("habit", "words"), [("by-hand", "wrong weight"), ("cached", "twice")])
 def test_gradients_that_cannot_get_their_weight_keep_the_size(launch, habit, words) -> None:
-    options = "--replace=no", "--inject=kill:rank=1,step=3"
+    options = "--replace=no", "--inject=kill:rank=1,step=3", "--commits=all"
     run = launch(*options, script=SCRIPT, arguments=("dense", habit)).wait()
     before, _, after = run.stderr.partition("3 ranks continue")
     assert run.code == 0 and words in after and words not in before, run.text()

@@ -61,10 +61,8 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
     faults = [f"{kind}:{at}:1:{1 + 2 * number}" for number, at in enumerate(moments)]
     run = broken(launch, whole, num_ranks, *faults)
     for number, (at, resume_point) in enumerate(zip(moments, resume_points_of(run), strict=True)):
-        step = 1 + 2 * number
         assert resume_point["sources"] == [[0, num_ranks - 1]], (at, resume_point)
-        if at in ("batch", "before") or kind == "raise":  # rank 1 has not committed the step
-            assert resume_point["step"] == step, (at, resume_point)
+        assert resume_point["step"] == 1 + 2 * number, (at, resume_point)
 
 
 @pytest.mark.cpu_only
@@ -77,17 +75,19 @@ def test_limits_on_the_size_and_on_the_number_of_files_do_no_harm(launch, whole)
 
 
 @pytest.mark.slow
-def test_the_vote_keeps_all_ranks_at_the_step_of_one_that_cannot_go_on(launch, whole):
-    faults = ("raise:batch:1:3", "raise:before:1:5", "raise:before:1:6")
+def test_without_copies_the_tensors_have_the_checkpoint_until_the_optimizer(launch, whole):
+    """Step 4 is a power of two, and the other two follow a recovery."""
+    faults = ("raise:batch:1:4", "raise:before:1:5", "raise:before:1:6")
     run = broken(launch, whole, 2, *faults, more=("--skip=6",), copies=NO_COPIES)
-    assert [point["step"] for point in resume_points_of(run)] == [3, 5, 6]
+    assert [point["step"] for point in resume_points_of(run)] == [4, 5, 6]
 
 
 @pytest.mark.slow
 def test_every_rank_at_once(launch, whole):
-    """Nobody has committed the step: it is made again from the copy."""
-    steps = {"before": 2, "copied": 5, "middle": 8, "after": 11}
-    run = broken(launch, whole, 2, *(f"raise:{at}:all:{step}" for at, step in steps.items()))
+    """The step is made again from the copy. No optimizer makes the average of the shard."""
+    steps = {"before": 2, "copied": 5, "middle": 8, "after": 11, "end": 12}
+    faults = (f"raise:{at}:all:{step}" for at, step in steps.items())
+    run = broken(launch, whole, 2, *faults, more=("--average",))
     assert [point["step"] for point in resume_points_of(run)] == list(steps.values())
 
 
@@ -98,32 +98,8 @@ def test_in_the_first_step_and_in_the_last(launch, whole, at):
 
 
 @pytest.mark.slow
-@pytest.mark.cpu_only  # on GPUs, a rank can be ahead only by chance
-def test_an_average_returns_to_the_older_step(launch, whole):
-    """An average of the shard: no other rank has it, and no optimizer makes it."""
-    run = broken(launch, whole, 2, "late-raise:end:1:6", more=("--average",))
-    assert [point["step"] for point in resume_points_of(run)] == [6]
-
-
-@pytest.mark.slow
 def test_a_killed_rank_gets_its_shard_from_a_replica(launch, whole):
+    """Both faults directly follow a checkpoint, of which only the tensors are a copy."""
     faults = ("kill:batch:3:4", "kill:before:3:8")
-    run = broken(launch, whole, 4, *faults, more=("--replicas=hsdp",), copies=NO_COPIES)
-    assert {point["kind"] for point in resume_points_of(run)} == {"memory"}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("replicas", ["ddp", "hsdp"])
-@pytest.mark.cpu_only  # on GPUs, the others would wait for the votes of these ranks
-def test_a_step_that_only_some_ranks_have_committed_is_given_up(launch, whole, replicas, tmp_path):
-    """The others have committed a step in which rank 3 has died, and rank 0 has raised an error.
-    No copy of an earlier step is left, so the training begins again."""
-    arguments = (f"--replicas={replicas}",)
-    expected = whole(*arguments, num_ranks=4)
-    faults = ("--fault", "late-kill:after:3:6", "--fault", "late-raise:after:0:6")
-    options = NO_COPIES, f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=1000"
-    run = launch(*options, script=SCRIPT, arguments=(*arguments, *faults), num_ranks=4).wait()
-    assert run.code == 0, run.text()
-    assert [resume_point["step"] for resume_point in resume_points_of(run)] == [0], run.text()
-    assert len(list(run.out.glob("struck-*"))) == 2, "a fault never struck"
-    assert_same_state(run, expected)
+    run = broken(launch, whole, 4, *faults, more=("--hsdp",), copies=NO_COPIES)
+    assert [point["step"] for point in resume_points_of(run)] == [4, 8]

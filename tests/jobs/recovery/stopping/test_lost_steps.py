@@ -51,7 +51,7 @@ def test_no_shard_makes_a_step_before_which_another_one_pauses(start):
     assert_stops(start, "unheard", 4, expected=4)
 
 
-def test_a_stop_by_the_script_waits_for_the_commit_of_each_shard(start):
+def test_a_stop_by_the_script_waits_for_the_vote_of_each_shard(start):
     assert_stops(start, "script", 4, expected=5)
 
 

@@ -101,7 +101,7 @@ def test_a_job_continues_with_other_settings_as_torch_does(start):
     assert "between two epochs" in line and "new name" in line and start.files() == before
     (line,) = lines_with("optimizer is SGD, but", start({"kind": "SGD"}, code=2))
     assert "that of AdamW" in line and "new name" in line and start.files() == before
-    # The fault comes before the new settings are in a committed step.
+    # The fault comes before the new settings are in a checkpoint.
     second = {"epochs": 1, "batch_size": 2, "accumulate": 2, "counts": True}
     second |= {"rate": 0.5, "new_rate": 0.003}
     run = start(second, "--inject=kill:rank=1,step=5")
@@ -280,12 +280,12 @@ def test_a_stop_writes_the_memory_checkpoint_if_the_ranks_die(launch, unbroken, 
 
 
 @pytest.mark.slow
-def test_a_job_begins_again_if_all_ranks_die_before_the_first_copy(launch, unbroken, tmp_path):
-    options = (f"--checkpoint-dir={tmp_path}/c", "--checkpoint-every=1000")
-    job = at_gate(launch, *options, "--memory-checkpoint-every=0", num_ranks=2, step=8)
+def test_a_job_begins_again_if_all_ranks_die_before_the_first_copy(launch, unbroken):
+    job = at_gate(launch, "--memory-checkpoint-every=0", num_ranks=2, step=8)
     kill_at_once(job, 0, 1)
     run = open_gate(job)
     assert run.code == 0 and [its.resume_point.step for its in run.plans()] == [0, 0], run.text()
+    assert "the training begins again" in run.stderr, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
 
 

@@ -71,7 +71,7 @@ def test_the_script_saves_its_files_after_sigterm(start, unbroken, how, to_all):
     ],
 )
 def test_the_script_calls_exit_after_sigterm(start, unbroken, how, code):
-    """All exits come between the optimizer step and the commit, where no rank has a whole step."""
+    """All exits come between the optimizer step and the next batch, so no rank has a whole step."""
     job = at_gate(start(f"--how={how}", "--gate"))
     job.signal(signal.SIGTERM)
     job.wait_until(lambda: NOTICE in job.output(), "the agent has told the script")
@@ -108,8 +108,8 @@ def test_sigterm_to_one_process_is_its_death(start, unbroken, how):
     ],
 )
 def test_sigterm_to_all_processes_is_a_stop_without_an_error(start, how, mark, step):
-    """The ranks hear of the stop late. Their data workers serve them until then, as sparse commits
-    need it, whereas another child dies."""
+    """The ranks hear of the stop late. Their data workers serve them until their checkpoint,
+    whereas another child dies."""
     job = at_gate(start(f"--how={how}", "--hold"))
     job.signal(signal.SIGSTOP)
     signal_descendants(job, signal.SIGTERM)

@@ -2,7 +2,7 @@
 
 `--stop PLACE` sends SIGTERM to all processes of the job, as Slurm does. Both ranks then wait
 there until they have heard of it. With "unheard", rank 0 waits before its optimizer, and rank 1 at
-its vote. With "script", rank 0 calls `job.stop()`, and rank 1 is late for its commit.
+its vote. With "script", rank 0 calls `job.stop()`, and rank 1 is late for the vote.
 """
 
 import argparse
@@ -56,12 +56,12 @@ def reach(job: resilient.Job, *places: str) -> None:
 def call_before(job: resilient.Job, method: str, call: Callable[[], None]) -> None:
     """Put a call before this method of `Votes`."""
     below = getattr(votes := job._call.steps.votes, method)
-    setattr(votes, method, lambda **options: call() or below(**options))
+    setattr(votes, method, lambda *arguments: call() or below(*arguments))
 
 
-def stop_before_other_commit(job: resilient.Job) -> None:
+def stop_before_other_vote(job: resilient.Job) -> None:
     if job.rank == 0:
-        call_before(job, "wait_for_cast", (ARGS.out / "waits").touch)
+        call_before(job, "exchange_flags", (ARGS.out / "waits").touch)
         job.stop()
     else:
         wait_at_gate(lambda: must_leave(job) or (ARGS.out / "waits").exists())
@@ -99,7 +99,7 @@ def main(job: resilient.Job) -> None:
             reach(job, "after-step")
             dist.barrier()
             if (ARGS.stop, ARGS.step) == ("script", job.step):
-                stop_before_other_commit(job)
+                stop_before_other_vote(job)
             optimizer.zero_grad()
             if ARGS.stop == "section":
                 with job.section("evaluation"):
