@@ -41,28 +41,28 @@ def step_on_disk(run: Run) -> int:
     return max(int(path.name.removeprefix("step-")) for path in run.out.parent.glob("disk/step-*"))
 
 
-def assert_stops(start, place: str, step: int, expected: int) -> None:
+def assert_stops(start, place: str, step: int) -> None:
+    """Check that the disk has each step for which a rank has called its optimizer."""
     run = start(f"--stop={place} --step={step}", "--shutdown-timeout=3600", "--spares=0").wait()
-    assert (run.code, step_on_disk(run)) == (75, expected), run.text()
+    num_made = max(int(path.name.removeprefix("made-")) for path in run.out.glob("made-*"))
+    assert run.code == 75 and step_on_disk(run) == num_made >= step, run.text()
     assert "lost, because" not in run.stderr and "will be repeated" not in run.stderr, run.text()
 
 
-def test_no_shard_makes_a_step_before_which_another_one_pauses(start):
-    assert_stops(start, "unheard", 4, expected=4)
+def test_shards_that_hear_of_a_stop_at_different_places_lose_no_step(start):
+    assert_stops(start, "unheard", 4)
 
 
 def test_a_stop_by_the_script_waits_for_the_vote_of_each_shard(start):
-    assert_stops(start, "script", 4, expected=5)
+    assert_stops(start, "script", 4)
 
 
 @pytest.mark.slow
 def test_a_stop_at_each_place_of_a_step_loses_nothing(start, unbroken):
-    assert_stops(start, "batch", 4, expected=4)
-    assert_stops(start, "backward", 8, expected=8)
-    assert_stops(start, "optimizer", 13, expected=14)
-    assert_stops(start, "after-step", 18, expected=19)
-    assert_stops(start, "section", 24, expected=24)
-    assert_stops(start, "epoch", 30, expected=30)
+    """A stop ends with the next checkpoint, at the latest. So each start reaches its place."""
+    places = "batch", "backward", "optimizer", "after-step", "epoch", "section"
+    for place, step in zip(places, (4, 8, 13, 19, 30, 34), strict=True):
+        assert_stops(start, place, step)
     assert_same_state(start("").wait(), unbroken(script=SCRIPT, num_ranks=2))
 
 

@@ -96,6 +96,7 @@ def main(job: resilient.Job) -> None:
             model(x).square().mean().backward()
             reach(job, "backward", *["unheard"] * (1 - job.rank))
             optimizer.step()
+            (ARGS.out / f"made-{job.step + 1}").touch()
             reach(job, "after-step")
             dist.barrier()
             if (ARGS.stop, ARGS.step) == ("script", job.step):
