@@ -222,11 +222,10 @@ class MemoryCheckpoints:
         needed: ResumePoint | None,
         sharding_id: int,
     ) -> None:
-        """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
+        """Choose the checkpoints of older generations that all nodes keep. Collective.
 
-        The ranks prefer a checkpoint that would survive more faults, and then the newest one. If it
-        is of the resume point, and a new one would not be safer, it takes the place of the first
-        checkpoint of this generation.
+        The one from which the job has continued stays, and so does the one that would survive the
+        most faults. If the first is as safe as a new one, the training need not wait for a new one.
 
         Args:
             gather: an all-gather of bytes over all ranks.
@@ -236,17 +235,18 @@ class MemoryCheckpoints:
         own = encode_labels(self.labels() if self._role.leads else ())
         redundancy = redundancy_of(self._racks, gather(own))
 
-        def worth(label: StateCopy) -> tuple[int, ...]:
-            is_needed = needed is not None and needed.is_in(label)
-            age = *label.version, -label.generation
-            return is_needed, bool(label.sharding_id), *redundancy[label], *age
+        def safety(label: StateCopy) -> tuple[int, ...]:
+            return bool(label.sharding_id), *redundancy[label], *label.version, -label.generation
 
         if redundancy and not self.is_aborted():
-            best = max(redundancy, key=worth)
-            is_needed, _, _, num_racks, *_ = worth(best)
+            safest = max(redundancy, key=safety)
+            of_point = [label for label in redundancy if needed is not None and needed.is_in(label)]
+            best = max(of_point, key=safety, default=safest)
+            _, num_racks = redundancy[best]
             is_safe = best.sharding_id == sharding_id and num_racks >= 1 + self._role.has_peers
-            is_enough = is_safe and bool(is_needed)
-            self.schedule.continue_after(best.turn, is_enough=is_enough)
+            is_enough = is_safe and bool(of_point)
+            arrived = best if is_enough else safest
+            self.schedule.continue_after(best.turn, arrived.turn, is_enough=is_enough)
             self._erase_before((self.schedule.generation, -1))
 
     @property
@@ -297,11 +297,10 @@ class MemoryCheckpoints:
                 may_divide = self._may_divide and (task.share or not has_begun)
                 slots = usable.get(shard, task.pool) if may_divide else ()
                 propose(self.memory, task, sizes[shard], slots)
-        if not role.is_sharded:  # the newest checkpoint may be on its way to the disk
-            usable = {s: usable[s] | self._kept_slots(task) for s, task in role.tasks.items()}
+        slots_of_tasks = (usable[s] | self._kept_slots(task) for s, task in role.tasks.items())
         return Readiness(
             self._slots.status,
-            num_slots=min(map(len, usable.values()), default=SLOTS_PER_SHARD),
+            num_slots=min(map(len, slots_of_tasks), default=SLOTS_PER_SHARD),
             copy=progress,
             transfer=self._transfer_progress(progress),
             step_us=math.ceil(1e6 * self.schedule.time_of_step_s(step, time.monotonic(), cost_s)),
@@ -566,13 +565,14 @@ class MemoryCheckpoints:
         share = share_of(image, part.manifest, label, task.share, task.num_shares, 0)
         self.copier.join([slot])
         memory.set_marks(slot, [task.share], WRITING)
+        good_mark, num_clears = share.mark, memory.num_clears(slot)
 
         def mark(problem: str) -> None:
-            is_good = not problem and mapped.num_clears == memory.num_clears(slot)
-            memory.set_marks(slot, [task.share], share_mark if is_good else BROKEN)
+            is_good = not problem and num_clears == memory.num_clears(slot)
+            memory.set_marks(slot, [task.share], good_mark if is_good else BROKEN)
 
         try:
-            share_mark, mapped = share.mark, self._slots.map_for_share(slot, image.tensors_end)
+            mapped = self._slots.map_for_share(slot, image.tensors_end)
             copy = _copy(share, part, image, mapped, watch, (), mark)
         except OSError:  # the first replica then makes the next copies alone
             memory.set_marks(slot, [task.share], BROKEN)
@@ -635,6 +635,7 @@ class MemoryCheckpoints:
         """
         self.memory.mark_stale()
         self.discard()
+        self._round.divided.clear()  # a replica may have died
         self.end_watch()
 
     def erase_after(self, version: Version) -> None:

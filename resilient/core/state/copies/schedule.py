@@ -120,13 +120,13 @@ class MemorySchedule:
         self._has_agreed = self._has_checkpoint = self._lacks_memory = False
         self._is_link_good = True  # the last transfer has arrived
 
-    def continue_after(self, turn: Turn, *, is_enough: bool) -> None:
-        """Keep a checkpoint of an older generation until a new one is as safe.
+    def continue_after(self, whole: Turn, arrived: Turn, *, is_enough: bool) -> None:
+        """Keep these checkpoints of older generations until new ones take their places.
 
         Args:
             is_enough: the training need not wait for a new one before its first step.
         """
-        self.whole = self.arrived = turn
+        self.whole, self.arrived = whole, arrived
         if is_enough:
             self._next, self._due = self.first_step + self._interval, self.first_step + 1
 

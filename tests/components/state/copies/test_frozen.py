@@ -58,7 +58,7 @@ class Tuning:
         self.step += 1
         checkpoint_step(self.state, self.step)
         if self.checkpoints:
-            self.checkpoints.copier.join()
+            self.checkpoints.finish()
 
     def assert_current(self, part: Part) -> None:
         assert part.manifest.step == self.step

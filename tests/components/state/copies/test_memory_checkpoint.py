@@ -417,7 +417,7 @@ class Ring:
         self.generation = -1
         self.enter(0, nodes, copy_every)
 
-    def enter(self, step: int, nodes: list[int], copy_every: int = AUTOMATIC) -> None:
+    def enter(self, step: int, nodes: list[int], copy_every: int = AUTOMATIC, needed=None) -> None:
         """Begin a generation with new processes, and begin its first checkpoint."""
         self.generation += 1
         for memory in self.memories:
@@ -434,7 +434,7 @@ class Ring:
         for number, rank in enumerate(self.ranks):
             rank.enter(step, self.every, number, places, self.generation, copy_every)
         with ThreadPoolExecutor(len(nodes)) as pool:
-            list(pool.map(lambda rank: rank.keep_best(gather, None, 0), self.ranks))
+            list(pool.map(lambda rank: rank.keep_best(gather, needed, 0), self.ranks))
         assert not self.step(step) and self.step(step)
 
     def step(self, step: int) -> bool:
@@ -507,6 +507,16 @@ def test_local_checkpoints_do_not_wait_for_a_transfer_if_memory_allows():
     assert ring.step(10) and ring.safe_step() == 2
     ring.send(0, 1)
     assert ring.step(12) and ring.safe_step() == 10
+
+
+def test_the_return_to_a_local_checkpoint_keeps_the_one_that_has_arrived():
+    ring = Ring([0, 1])
+    ring.send(0, 1)
+    assert ring.step(2) and not ring.step(4) and ring.step(4)
+    ring.enter(4, [0, 1], needed=SimpleNamespace(is_in=lambda label: label.step == 4))
+    assert ring.safe_step() == 0
+    ring.send(0, 1)
+    assert ring.safe_step() == 4
 
 
 def test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one(monkeypatch):
