@@ -56,9 +56,9 @@ SCRIPTS = {
         "while True:\n    commit()\n    if len(seen) > 2:\n        break\n    work()\nwork()",
         "cwc|w",
     ),
-    "code before a break": (
+    "last lines before a break": (
         "while True:\n    commit()\n    if len(seen) > 1:\n        work()\n        break\nwork()",
-        "ccw|w",
+        "cc|ww",
     ),
     "continue": (
         "for i in range(2):\n    commit()\n    if not i:\n        continue\n    work()\nwork()",
@@ -84,6 +84,16 @@ SCRIPTS = {
         "    except ZeroDivisionError:\n        work()\n        continue\n    work()\nwork()",
         "cwcwcw|w",
     ),
+    "handler in the last pass": (
+        "for i in range(2):\n    commit()\n    try:\n        1 / (i - 1)\n"
+        "    except ZeroDivisionError:\n        work()\n        work()\nwork()",
+        "ccww|w",
+    ),
+    "handler around the loop": (
+        "try:\n    for i in range(3):\n        commit()\n        1 / (i - 1)\n"
+        "except ZeroDivisionError:\n    work()\nwork()",
+        "cc!ww",
+    ),
     "finally": (
         "try:\n    for _ in range(2):\n        commit()\nfinally:\n    work()",
         "cc|w",
@@ -100,7 +110,8 @@ SCRIPTS = {
     "two calls": ("for _ in range(2):\n    commit()\n    commit()\nwork()", "cccc|w"),
     "no loop": ("commit()\nwork()", "cw"),
 }
-"""Each script has its events: `commit` (c), `work` (w), and the end of a loop (|)."""
+"""Each script has its events: `commit` (c), `work` (w), and the end of a loop (|, or ! for
+an error)."""
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
@@ -108,7 +119,7 @@ def test_the_end_of_a_loop_is_noticed_once_and_before_the_next_line(name):
     (text, expected), seen = SCRIPTS[name], []
 
     def commit():
-        body.call_at_end(site_of(sys._getframe(1)), lambda: seen.append("|"))
+        body.call_at_end(site_of(sys._getframe(1)), lambda is_error: seen.append("|!"[is_error]))
         seen.append("c")
 
     with closing(body := LoopBody()):

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import resilient
 from resilient.core.checks import suspicions
 from resilient.core.devices.generation import GenerationContext
+from resilient.core.loop import checkpoints
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import NoAgent, ProcessContext
 from resilient.core.loop.votes import VotePlace
@@ -110,6 +111,7 @@ def test_each_host_hears_of_the_flag_and_the_place_of_one_rank(tmp_path, world_s
 
 
 def ask_for_a_stop(rank: int, slow_step_s: float, num_questions: int) -> list[int]:
+    checkpoints._VOTE_EVERY_S = 0  # or the pace of the steps would decide which of them vote
     process, found = Process(rank, 2), []
     process.context.grace_s = 10 * slow_step_s if rank else 1e9
     with process.enter() as job:
@@ -124,7 +126,7 @@ def ask_for_a_stop(rank: int, slow_step_s: float, num_questions: int) -> list[in
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("slow_s", "num_questions", "step"), [(1e9, 1, 8), (0, 1, 6), (1e9, 2, 6)])
+@pytest.mark.parametrize(("slow_s", "num_questions", "step"), [(1e9, 1, 7), (0, 1, 6), (1e9, 2, 6)])
 def test_a_stop_travels_with_the_votes_only_of_quick_steps(tmp_path, slow_s, num_questions, step):
     assert run_ranks(tmp_path, 2, ask_for_a_stop, slow_s, num_questions) == [[*range(step, 10)]] * 2
 

@@ -93,7 +93,10 @@ def _rest_of(code: CodeType, offset: int) -> _Rest:
         if instruction.opcode in _JUMPS and instruction.argval <= offset:
             first, last = min(first, instruction.argval), instruction.offset
             has_line_in_loop = has_line
-    in_loop = [line for at in range(first, last, 2) if (line := lines.get(at, 0))]
+    # A handler in the loop stands at the end of the function, and jumps back from there.
+    jumps = (one for one in dis.get_instructions(code) if one.opcode in _JUMPS)
+    entries = [one.offset for one in jumps if first <= one.argval < last < one.offset]
+    in_loop = [line for at in (*range(first, last, 2), *entries) if (line := lines.get(at, 0))]
     loop_lines = range(min(in_loop), max(in_loop) + 1) if in_loop else range(0)
     return _Rest(code, loop_lines, has_line_in_loop, has_line)
 
