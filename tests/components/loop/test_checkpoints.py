@@ -185,6 +185,7 @@ def test_nothing_leaves_the_process_after_a_bad_verdict(way):
         rank.train_until(5)
         votes = rank.steps.votes
         votes.verdict, votes._has_voters = LateVerdict(torch.tensor(0)), lambda: True
+        votes._needs_confirmation = True
         votes.leave = mock.Mock(side_effect=Interrupted("the verdict is bad"))
         with pytest.raises(Interrupted):
             WAYS_OUT[way](rank.steps)

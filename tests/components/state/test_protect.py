@@ -131,7 +131,7 @@ class Run:
 
 
 def with_memory():
-    """Return a state that has a memory checkpoint of each step from the second one on."""
+    """Return a state that has a memory checkpoint of each step."""
     return Protected(
         Page.create(), memory_checkpoints=MemoryCheckpoints(NodeMemory.create(), 1, print)
     )
@@ -347,9 +347,9 @@ def test_the_optimizer_waits_for_the_copy_of_the_last_step(memory, monkeypatch):
             may_copy.wait()
             super()._run(gate)
 
-        def wait_for_copies(self, is_aborted):
+        def wait_for_copies(self):
             may_copy.set()
-            super().wait_for_copies(is_aborted)
+            super().wait_for_copies()
 
     monkeypatch.setattr(memory_checkpoint, "Copy", SlowCopy)
     expected = state_of(run.train().objects)
@@ -1221,7 +1221,7 @@ def test_a_new_process_continues_from_the_memory_checkpoint():
 
 def test_a_needed_step_gets_its_copy_although_its_slots_are_slow_to_get(monkeypatch):
     protected = Protected(memory_checkpoints=MemoryCheckpoints(NodeMemory.create(), 100, print))
-    Run(protected, BUILDS["AdamW"]).train(2)
+    Run(protected, BUILDS["AdamW"]).half_step()
     checkpoints, polls = protected.context.memory_checkpoints, threading.Semaphore(0)
 
     def reserve(*arguments, below=checkpoints.memory.reserve):
@@ -1232,9 +1232,13 @@ def test_a_needed_step_gets_its_copy_although_its_slots_are_slow_to_get(monkeypa
     monkeypatch.setattr(slots, "_SMALL_BYTES", 0)
     monkeypatch.setattr(checkpoints.memory, "reserve", reserve)
     monkeypatch.setattr(protected.context, "progress", polls.release)
+    protected.count_step(1)
+    protected.read_state()
     protected.memory.copy(is_wanted=True, waits=True)
+    protected.confirm()
+    protected.release()
     checkpoints.finish()
-    assert checkpoints.steps() == [2]
+    assert checkpoints.steps() == [1]
 
 
 def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path):

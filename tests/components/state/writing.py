@@ -47,6 +47,8 @@ def read_checkpoint(protected: Protected) -> None:
 def checkpoint_step(protected: Protected, step: int) -> None:
     """Count a step, and give it a confirmed checkpoint."""
     protected.count_step(step)
+    if protected.memory_checkpoints is not None:
+        protected.memory_checkpoints.end_watch()  # its thread would outlive the test
     read_checkpoint(protected)
     protected.confirm()
 
