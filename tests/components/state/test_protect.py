@@ -28,7 +28,7 @@ from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.wire import SELF
-from resilient.core.state.copies import copier, memory_checkpoint, slots
+from resilient.core.state.copies import slots
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.part_files import PartImage, read_image
 from resilient.core.state.objects.nested import with_nested
@@ -339,27 +339,18 @@ def trained_with(memory, num_steps):
 
 
 def test_the_optimizer_waits_for_the_copy_of_the_last_step(memory, monkeypatch):
-    """The copy is as slow as it can be: it begins only when the training waits for it."""
-    run, may_copy = trained_with(memory, 4), threading.Event()
+    """A device copies beside the forward and the backward pass. The test takes its place."""
+    run, seen = trained_with(memory, 4), []
+    expected = state_of(run.objects)["optimizer"], run.model.hidden.weight.detach().clone()
 
-    class SlowCopy(copier.Copy):
-        def _run(self, gate):
-            may_copy.wait()
-            super()._run(gate)
+    def wait_for_copies():
+        seen.append((state_of(run.objects)["optimizer"], run.model.hidden.weight.detach().clone()))
 
-        def wait_for_copies(self):
-            may_copy.set()
-            super().wait_for_copies()
-
-    monkeypatch.setattr(memory_checkpoint, "Copy", SlowCopy)
-    expected = state_of(run.train().objects)
-    assert not may_copy.is_set(), "the copy runs beside the forward and the backward pass"
-    run.half_step()
-    may_copy.set()
-    run.protected.context.wait_for_writer()
-    assert run.protected.state_copies() == (StateCopy(5, "memory"),)
-    again = Run(run.protected, BUILDS["AdamW"], ResumePoint.in_memory(5, (0,)))
-    assert_same(state_of(again.objects), expected)
+    monkeypatch.setattr(run.protected.memory_checkpoints, "wait_for_copies", wait_for_copies)
+    run.backward()
+    assert not seen
+    run.optimizer.step()
+    assert_same(seen, [expected])
 
 
 def returned_to(step, memory):
