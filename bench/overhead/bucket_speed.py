@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from resilient.ext.storage.places import place_of
+from resilient.core.places import place_of
 
 MIB = 1 << 20
 BLOCK_BYTES = 256 << 10

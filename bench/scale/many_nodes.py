@@ -47,8 +47,8 @@ from resilient.core.extensions import ByType
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import StateCopy, Status, Worker
+from resilient.core.protocol.storage import Persisted, ScanCheckpoints
 from resilient.core.system_calls import pidfd_open
-from resilient.ext.storage.messages import Persisted, ScanCheckpoints
 from resilient_run.builtin.assembly import create_services
 from resilient_run.commands import run as run_command
 from resilient_run.core.agent.context import AgentContext

@@ -22,8 +22,8 @@ from pathlib import Path
 from bench.scale.many_nodes import NUM_SLOTS, RUN_ID, LargeJob, interrupted, processor_s, run_agents
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Phase, Plan
+from resilient.core.protocol.storage import Persisted, ScanCheckpoints
 from resilient.ext.machines.messages import RankWork, WorkMeasured
-from resilient.ext.storage.messages import Persisted, ScanCheckpoints
 from resilient_run.core import rendezvous as rdzv
 from resilient_run.core.decisions.cluster import liveness
 from resilient_run.core.journal.lines import FILE_NAME

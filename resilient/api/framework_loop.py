@@ -207,5 +207,4 @@ class FrameworkLoop:
         self._steps.end_epoch(advance)
 
     def end_training(self) -> None:
-        for extension in self._call.extensions:
-            extension.end_loop(is_sure=True)
+        self._call.epochs.end_loop(is_sure=True)

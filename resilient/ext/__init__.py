@@ -12,7 +12,6 @@ ORDER = (
     "nan",
     "services",
     "script_checks",
-    "storage",
     "verify",
     "inject",
     "machines",

@@ -13,7 +13,7 @@ from typing import Any
 
 from resilient.core.protocol.model import Outcome
 from resilient.core.protocol.page import Page
-from resilient.ext.storage.messages import CheckpointOptions
+from resilient.core.protocol.storage import CheckpointOptions
 from tests.generated.grammar import Script, text_of
 from tests.generated.node import Broken, Life, Node, wait
 from tests.generated.ranks import AT_FAULT, DIE, GO_ON, RAISE, WAIT, RankProcess

@@ -29,15 +29,15 @@ from resilient.core.protocol.model import Config, Plan, ResumeKind, WaitKind, Wo
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.resume_point import in_runs
-from resilient.core.resolver import without_name_servers
-from resilient.ext.nan.messages import NanSettings
-from resilient.ext.storage.messages import (
+from resilient.core.protocol.storage import (
     CheckpointOptions,
     LeaveRandom,
     Persist,
     ScanCheckpoints,
     StorageSettings,
 )
+from resilient.core.resolver import without_name_servers
+from resilient.ext.nan.messages import NanSettings
 from resilient.ext.trainings.messages import TrainingSettings
 from resilient_run.core.decisions.cluster.parts import NodePlans
 from resilient_run.core.decisions.job import coordinator

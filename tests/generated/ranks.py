@@ -36,8 +36,8 @@ from resilient.core.process.agent_client import AgentClient
 from resilient.core.process.watcher import Watcher
 from resilient.core.protocol import startup
 from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.storage import MayPersist
 from resilient.core.state.protect import Protected
-from resilient.ext.storage.messages import MayPersist
 from resilient.ext.trainings.jobs import SEQUENCE
 from resilient.ext.trainings.sequence import Trainings
 from resilient_run.core.zygote.zygote import die_with_parent

@@ -14,10 +14,10 @@ from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state.copies import pinning
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.part_files import PartImage, view_of
+from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.encoding import encode
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import ToHost
-from resilient.ext.storage.checkpoint_files import DiskRequest
 from tests.components.data.loaders import make_loader, steps_of
 from tests.components.state.objects.test_attributes import Rank
 from tests.components.state.writing import part_of

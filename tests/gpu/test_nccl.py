@@ -15,7 +15,7 @@ import torch
 from resilient.core.devices.nccl import COMMUNICATOR_BYTES
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
-from resilient.ext.storage.messages import Persisted
+from resilient.core.protocol.storage import Persisted
 from tests.components.harness import Agent
 from tests.gpu import IS_EMULATED, emulator
 from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, only_emulated
@@ -43,7 +43,7 @@ from resilient.core.protocol import wire
 from resilient.core.devices import groups
 from resilient.core.devices import nccl, nccl_hooks
 from resilient.core.process.agent_client import AgentClient
-from resilient.ext.storage.messages import Persisted
+from resilient.core.protocol.storage import Persisted
 from tests.support.waiting import ENDLESS_S
 
 OUT = Path(os.environ["OUT"])

@@ -265,72 +265,72 @@ MUTANTS = {
     ),
     # ------------------------------------------------------------ checkpoints on disk
     "the files of a checkpoint get no fsync": Mutant(
-        "resilient/ext/storage/places/disk.py",
+        "resilient/core/places/disk.py",
         old="os.fsync(file.fileno())",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directories of a checkpoint get no fsync": Mutant(
-        "resilient/ext/storage/places/disk.py",
+        "resilient/core/places/disk.py",
         old="os.fsync(fd)",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directory of the metadata gets no fsync": Mutant(
-        "resilient/ext/storage/checkpoint_folder.py",
+        "resilient/core/state/disk/checkpoint_folder.py",
         old="(self.place / METADATA).sync()",
         new="pass",
         killer=DISK + "test_the_directories_of_all_shards_are_durable",
     ),
     "a later start removes what an earlier one was told to keep": Mutant(
-        "resilient/ext/storage/checkpoint_retention.py",
+        "resilient/core/state/disk/checkpoint_retention.py",
         old="max(own, keep)",
         new="keep",
         killer="tests/ext/storage/components/test_checkpoint_retention.py::"
         "test_a_checkpoint_stays_under_the_rule_by_which_it_was_written[disk]",
     ),
     "a load of the best weights is not noticed": Mutant(
-        "resilient/ext/storage/final_weights.py",
+        "resilient/core/loop/final_weights.py",
         old="self._keep(is_sure=True)",
         new="pass",
         killer="tests/jobs/recovery/stopping/test_starts.py::"
         "test_a_checkpoint_has_the_sections_that_all_ranks_have_completed",
     ),
     "a job loads tensors without their checksum": Mutant(
-        "resilient/ext/storage/checkpoint_reader.py",
+        "resilient/core/state/disk/checkpoint_reader.py",
         old="checksum.measures[1] if only is None else None",
         new="None",
         killer=DISK
         + "test_damage_is_found_and_the_older_one_used[shard-00000.safetensors-_flip-damaged]",
     ),
     "the checkpoint with the fewest sections counts": Mutant(
-        "resilient/ext/storage/checkpoint_catalog.py",
+        "resilient/core/state/disk/checkpoint_catalog.py",
         old="key=_num_sections, reverse=True",
         new="key=_num_sections",
         killer=DISK + "test_a_checkpoint_with_a_further_section_replaces_the_one_of_the_same_step",
     ),
     "a damaged checkpoint supersedes a good one": Mutant(
-        "resilient/ext/storage/checkpoint_retention.py",
+        "resilient/core/state/disk/checkpoint_retention.py",
         old="count - sum(place_of(directory).each(is_complete, newer[:count]))",
         new="0",
         killer=DISK + "test_a_damaged_checkpoint_between_two_good_ones_supersedes_none",
     ),
     "a job that another start has replaced still publishes": Mutant(
-        "resilient/ext/storage/checkpoint_writer.py",
+        "resilient/core/state/disk/checkpoint_writer.py",
         old="fence.check(request.directory, request.start_id)\n        folder.publish",
         new="folder.publish",
         killer="tests/ext/storage/components/test_claims.py::"
         "test_a_job_that_is_frozen_while_it_writes_publishes_nothing",
     ),
     "the checkpoint that a user has gone back to is removed later": Mutant(
-        "resilient/ext/storage/starts.py",
+        "resilient/core/state/disk/starts.py",
         old="checkpoint_retention.keep_for_ever(chosen)",
         new="pass",
         killer="tests/ext/storage/components/test_checkpoint_retention.py::"
         "test_the_checkpoint_to_which_a_start_goes_back_is_never_removed",
     ),
     "a short answer of a bucket is taken for damage": Mutant(
-        "resilient/ext/storage/places/bucket.py",
+        "resilient/core/places/bucket.py",
         old="!= end - start:",
         new="> end - start:",
         killer="tests/ext/storage/components/test_place.py::"

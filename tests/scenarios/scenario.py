@@ -116,6 +116,15 @@ from resilient.core.protocol.model import (
 )
 from resilient.core.protocol.ranks import from_ranks, from_spans, iterate, spans
 from resilient.core.protocol.steps import describe_steps
+from resilient.core.protocol.storage import (
+    BadCheckpoint,
+    BadCopy,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+    StorageInfo,
+    StoragePoint,
+)
 from resilient.ext.machines.messages import (
     ClearMachine,
     CountFault,
@@ -153,15 +162,6 @@ from resilient.ext.script_checks.messages import (
     RecomputationStage,
 )
 from resilient.ext.services.messages import ExcuseRanks
-from resilient.ext.storage.messages import (
-    BadCheckpoint,
-    BadCopy,
-    Persist,
-    Persisted,
-    ScanCheckpoints,
-    StorageInfo,
-    StoragePoint,
-)
 from resilient.ext.trainings.messages import NextJob, Training, TrainingAsked
 from resilient.ext.updates.messages import (
     AnnounceUpdate,

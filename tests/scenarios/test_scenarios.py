@@ -6,9 +6,9 @@ import pytest
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Config, WaitKind
+from resilient.core.protocol.storage import Persisted
 from resilient.ext.machines.messages import NETWORK_WAIT, NEXT_TEST_WAIT, NODE_TEST_WAIT, NodeTested
 from resilient.ext.outages.messages import NEXT_START_WAIT, OUTAGE_WAIT
-from resilient.ext.storage.messages import Persisted
 from resilient.ext.updates.messages import PROBATION_WAIT
 from resilient_run.core.decisions.job import coordinator
 from resilient_run.core.decisions.policy import InstalledPolicies

@@ -38,8 +38,8 @@ from resilient.core.protocol.model import (
     Worker,
 )
 from resilient.core.protocol.ranks import Ranks, from_spans, spans
+from resilient.core.protocol.storage import BadCheckpoint, Persisted
 from resilient.ext.nan.messages import NanConfig, NanInfo, NanPrecautions
-from resilient.ext.storage.messages import BadCheckpoint, Persisted
 from resilient_run.core.decisions.cluster import leader, node
 from resilient_run.core.decisions.cluster import node_messages as nm
 from resilient_run.core.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest

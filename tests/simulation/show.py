@@ -16,8 +16,8 @@ from resilient.core.protocol.model import (
     Worker,
     WorkerReport,
 )
+from resilient.core.protocol.storage import StoragePoint
 from resilient.ext.nan.messages import NanInfo
-from resilient.ext.storage.messages import StoragePoint
 from resilient.ext.verify.messages import VerifyInfo
 from resilient_run.core.decisions.cluster import log as ch
 from resilient_run.core.decisions.state import Durable

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Outcome, Phase, WaitKind
+from resilient.core.protocol.storage import Persist
 from resilient.ext.nan.messages import NanPrecautions
-from resilient.ext.storage.messages import Persist
 from resilient_run.core.decisions.cluster import leader
 from resilient_run.core.decisions.cluster import log as ch
 from resilient_run.core.decisions.cluster.node_state import NodeState

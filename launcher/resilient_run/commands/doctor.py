@@ -14,8 +14,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from resilient.ext.storage.places import is_url, place_of
-from resilient.ext.storage.places.place import try_out
+from resilient.core.places import is_url, place_of
+from resilient.core.places.place import try_out
 from resilient_run import values
 from resilient_run.core.threads import in_thread
 from resilient_run.ext.machines.health import custom_checks, plugins

@@ -28,7 +28,18 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import save_file
 
+from resilient.core.places import Location, Place, is_url, place_of
 from resilient.core.state.boxes import within
+from resilient.core.state.disk.checkpoint_catalog import find, folder_at
+from resilient.core.state.disk.checkpoint_files import check_files, storage_errors
+from resilient.core.state.disk.checkpoint_reader import (
+    check,
+    newest_complete,
+    read_manifest,
+    read_metadata,
+    read_record,
+    read_tensors,
+)
 from resilient.core.state.encoding import Node, encode, unpack
 from resilient.core.state.manifest import (
     EXTRA_STATE,
@@ -53,17 +64,6 @@ from resilient.core.state.small_state.record import record_of
 from resilient.core.state.snapshot import Tensors, narrow
 from resilient.core.stderr import say
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
-from resilient.ext.storage.checkpoint_catalog import find, folder_at
-from resilient.ext.storage.checkpoint_files import check_files, storage_errors
-from resilient.ext.storage.checkpoint_reader import (
-    check,
-    newest_complete,
-    read_manifest,
-    read_metadata,
-    read_record,
-    read_tensors,
-)
-from resilient.ext.storage.places import Location, Place, is_url, place_of
 from resilient.ext.trainings.messages import place_of_training
 
 _SUFFIXES = (".safetensors", ".pt", ".pth")

@@ -333,7 +333,12 @@ def _own_modules(options: Options) -> tuple[str, ...]:
     of_extensions = extensions.create(extensions.LAUNCHER, "preloaded_modules", options)
     # The library may lack an extension that the launcher has, because it requires a deleted one.
     named = (module for modules in of_extensions for module in modules)
-    own_modules = tuple(module for module in named if extensions.is_installed(module.split(".")[2]))
+    own_modules = tuple(
+        module
+        for module in named
+        if not module.startswith(extensions.LIBRARY)
+        or extensions.is_installed(module.split(".")[2])
+    )
     if options.rendezvous.has_peers:
         own_modules += ("resilient.core.protocol.record_transfer",)
     return options.program_runner or "resilient.api.train", *own_modules

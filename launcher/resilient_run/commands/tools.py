@@ -28,11 +28,11 @@ import time
 from collections.abc import Callable, Sequence
 
 from resilient import __version__
+from resilient.core.places import Place, place_of
+from resilient.core.state.disk.checkpoint_catalog import CheckpointSummary, FolderStatus, summaries
+from resilient.core.state.disk.checkpoint_files import check_files
 from resilient.core.stderr import printable, say
 from resilient.errors import ConfigError
-from resilient.ext.storage.checkpoint_catalog import CheckpointSummary, FolderStatus, summaries
-from resilient.ext.storage.checkpoint_files import check_files
-from resilient.ext.storage.places import Place, place_of
 from resilient_run import values
 from resilient_run.commands import control, doctor, plan, report
 from resilient_run.commands.adapt import command as adapt_command
@@ -137,7 +137,7 @@ def _parser() -> argparse.ArgumentParser:
 def _checkpoints(arguments: argparse.Namespace) -> int:
     check: Callable[[Place], object] = check_files
     if arguments.verify:
-        from resilient.ext.storage.checkpoint_reader import check  # imports torch
+        from resilient.core.state.disk.checkpoint_reader import check  # imports torch
 
     found: list[CheckpointSummary] = []
     for summary in summaries(arguments.directory, check):

@@ -29,6 +29,7 @@ from resilient.core.protocol.model import (
 )
 from resilient.core.protocol.ranks import describe, from_ranks, from_spans, iterate
 from resilient.core.protocol.resume_point import lost_text
+from resilient.core.protocol.storage import Persist, StorageInfo
 from resilient.core.stderr import one_line, printable
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient_run.core.decisions.cluster.parts import NodePlan
@@ -220,7 +221,7 @@ class Console:
             self._told.add(fault.kind)
         elif (
             fault.error is not None
-            and (checkpoint := features.storage.StorageInfo.of(fault.error).checkpoint) is not None
+            and (checkpoint := StorageInfo.of(fault.error).checkpoint) is not None
         ):
             self.say(checkpoint.problem)
             self._told.add(fault.kind)
@@ -355,7 +356,7 @@ class Console:
             effect.busy or self._told_network
         ):
             self.say(f"testing the links and devices of {len(effect.nodes)} nodes")
-        elif (isinstance(effect, features.storage.Persist) and 0 in effect.shards) or (
+        elif (isinstance(effect, Persist) and 0 in effect.shards) or (
             isinstance(effect, ev.Stop) and effect.outcome is Outcome.MISCONFIGURED
         ):
             self.say(reason)  # for other outcomes, the report has the reason

@@ -10,9 +10,10 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from msgspec import Struct
 
+from resilient.core.protocol import disk_interval
 from resilient.core.protocol.model import Plan, SourceName, StateCopy
 from resilient.core.protocol.setbacks import CopyInterval
-from resilient_run.report import features
+from resilient.core.protocol.storage import CheckpointOptions
 from resilient_run.report.text.words import counted, short_time
 
 
@@ -34,7 +35,7 @@ class NodeCopies(Struct, frozen=True):
     bucket_step: int = 0
     interval: CopyInterval | None = None
     shortage: str = ""
-    disk_options: features.storage.CheckpointOptions | None = None
+    disk_options: CheckpointOptions | None = None
     disk_cost_s: float = 0.0
 
 
@@ -135,11 +136,9 @@ def _disk_text(plan: Plan, node: NodeCopies) -> str:
     if options.every_s is not None:
         every = counted(options.every, "step") if options.every else short_time(options.every_s)
         return f"a checkpoint on disk every {every} (--checkpoint-every)"
-    from resilient.ext.storage import interval  # the extension may be deleted
-
     cost_s, faults, size = node.disk_cost_s, plan.resume_point.faults, plan.world_size
-    between_s = interval.time_between_faults_s(faults, size, node.disk_step, node.interval)
-    every = short_time(interval.disk_interval_s(cost_s, size, between_s))
+    between_s = disk_interval.time_between_faults_s(faults, size, node.disk_step, node.interval)
+    every = short_time(disk_interval.disk_interval_s(cost_s, size, between_s))
     why = f"the last one took {short_time(cost_s)}" if cost_s else "its cost is not known yet"
     return f"a checkpoint on disk every {every}: {why}"
 

@@ -23,6 +23,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from resilient.core.protocol.disk_interval import MAX_DISK_INTERVAL_S
 from resilient.core.protocol.setbacks import best_interval, steps_between_copies
 
 MONTH_S = 30 * 86400
@@ -184,9 +185,6 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
     wanted_s = (not is_resilient and job.interval) or best_interval(disk_mttf_s, job.save)
     num_steps = max(1, round(wanted_s / job.step))
     if is_resilient:
-        # The other commands must also work if the extension was deleted.
-        from resilient.ext.storage.interval import MAX_DISK_INTERVAL_S
-
         num_steps = max(1, min(num_steps, int(MAX_DISK_INTERVAL_S / job.step)))
     ratio = speed * goodput(disk_mttf_s, job.restart, num_steps * job.step, job.save)
     copy_steps, healthy = 0, 1 / (1 + job.save / (num_steps * job.step))

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from resilient.ext.outages import messages as outages
     from resilient.ext.script_checks import messages as script_checks
     from resilient.ext.services import messages as services
-    from resilient.ext.storage import messages as storage
     from resilient.ext.trainings import messages as trainings
     from resilient.ext.updates import messages as updates
     from resilient.ext.verify import messages as verify
@@ -52,7 +51,6 @@ else:
     outages = _messages_of("outages")
     script_checks = _messages_of("script_checks")
     services = _messages_of("services")
-    storage = _messages_of("storage")
     trainings = _messages_of("trainings")
     updates = _messages_of("updates")
     verify = _messages_of("verify")
@@ -63,7 +61,6 @@ __all__ = [
     "outages",
     "script_checks",
     "services",
-    "storage",
     "trainings",
     "update_history",
     "updates",

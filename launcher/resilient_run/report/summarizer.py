@@ -21,6 +21,7 @@ from resilient.core.protocol.model import (
     stop_reason,
 )
 from resilient.core.protocol.steps import StepSpans, describe_steps, has_steps, joined_steps
+from resilient.core.protocol.storage import InBucket, Persisted, StorageInfo
 from resilient_run.core.decisions.members.placement import is_chosen, show
 from resilient_run.core.journal.lines import GaveUp, Record, StepSeen, TookOver
 from resilient_run.report import features
@@ -337,7 +338,7 @@ class Summarizer:
         match event:
             case TookOver() if event.inputs.has_predecessor:
                 self._take_over(event, record.now_s)
-            case features.storage.InBucket():
+            case InBucket():
                 self.bucket_step = event.step
             # The agent first records the end of its workers, so the coordinator may have ended the
             # job already. But these deaths are only the result of the reason in this record.
@@ -459,20 +460,17 @@ class Summarizer:
     def _count_steps(self, event: Message, now_s: float) -> None:
         """Note the newest committed step and the newest step on disk."""
         on_disk = getattr(event, "durable_step", None)
-        if isinstance(event, features.storage.Persisted):
+        if isinstance(event, Persisted):
             on_disk = event.step
-        elif not isinstance(event, features.storage.InBucket):
+        elif not isinstance(event, InBucket):
             self._reach(getattr(event, "step", 0))
         if (
             isinstance(event, ev.WorkerFailed)
-            and (checkpoint := features.storage.StorageInfo.of(event.error).checkpoint) is not None
+            and (checkpoint := StorageInfo.of(event.error).checkpoint) is not None
         ):
             self.durable_step = None
             self.doubted_step = max(self.doubted_step, checkpoint.step)
-        is_doubted = (
-            not isinstance(event, features.storage.Persisted)
-            and 0 < (on_disk or 0) <= self.doubted_step
-        )
+        is_doubted = not isinstance(event, Persisted) and 0 < (on_disk or 0) <= self.doubted_step
         if on_disk is not None and not is_doubted:
             self.durable_step = max(on_disk, self.durable_step or 0)
         if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:

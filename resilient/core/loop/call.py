@@ -35,19 +35,24 @@ from resilient.core.loop.optimizer_hooks import OptimizerHooks
 from resilient.core.loop.steps import Steps
 from resilient.core.loop.tasks import Task
 from resilient.core.protocol.model import ResumeKind
+from resilient.core.protocol.storage import StorageSettings
 from resilient.core.setup import first_call, first_weights
 from resilient.core.setup.build import modules_in
 from resilient.core.setup.initial_globals import InitialGlobals
 from resilient.core.state.encoding import note_device
 from resilient.core.state.manifest import Mesh
 from resilient.core.state.small_state.rng import seed_rank
+from resilient.core.stderr import say
 from resilient.core.torch_private import ddp
 from resilient.core.torch_private.process_groups import backend_of, join_axes, split_axis
 from resilient.errors import ConfigError, Interrupted
 
 if TYPE_CHECKING:
-    from resilient.core.loop import choices
+    from resilient.core.loop import choices, final_weights
+    from resilient.core.state.disk import checkpoint_reader
 else:
+    checkpoint_reader = on_demand.module("resilient.core.state.disk.checkpoint_reader")
+    final_weights = on_demand.module("resilient.core.loop.final_weights")
     choices = on_demand.module("resilient.core.loop.choices")
 
 
@@ -63,6 +68,7 @@ class TrainCall:
         handled_names: the arguments of `job.mark_handled`.
         needs_first_weights: the set-up may have used a weight that the broadcast of DDP has
             changed. An extension that watches the uses may find that it has not.
+        disk_options, final_weights: None if the job has no checkpoint directory.
         local_gradients: shows the gradients of this rank before they are averaged.
         thread: the ids of the process and of the thread that run the train function.
         began_s: the value of `time.monotonic` at the beginning of the call.
@@ -84,7 +90,13 @@ class TrainCall:
         self.extensions = CallExtensions()
         self.steps = steps = Steps(context, generation_context, device, self.extensions)
         steps.strategy = OptimizerHooks(steps, context, generation_context, device)
-        self.epochs = epochs.Epochs(context, generation_context, steps, self.extensions)
+        self.disk_options = StorageSettings.of(context.settings).checkpoints
+        self.final_weights: final_weights.FinalWeights | None = None
+        if self.disk_options is not None:
+            self.final_weights = final_weights.FinalWeights(context, steps)
+        self.epochs = epochs.Epochs(
+            context, generation_context, steps, self.extensions, self.final_weights
+        )
         self.stopping = Stopping(context, generation_context, steps, self.epochs, self.extensions)
         self.local_gradients = GradientObservers(
             lambda: not steps.is_in_section and not is_capturing(device)
@@ -153,14 +165,16 @@ class TrainCall:
     @property
     def goes_back(self) -> bool:
         """Whether the user has made the job give up steps after its resume point."""
-        return any(extension.goes_back() for extension in self.extensions)
+        is_asked = any(extension.goes_back() for extension in self.extensions)
+        return is_asked or (self.disk_options is not None and self.disk_options.must_go_back())
 
     @functools.cached_property
     def saved_objects(self) -> Objects:
         """The small values of the newest stored state up to the resume point, or {}. Scripts need
         some of them before `job.protect` restores them."""
-        found = (extension.saved_objects() for extension in self.extensions)
-        return next(filter(None, found), {})
+        point, options = self.generation_context.resume_point, self.disk_options
+        step = point.step or point.precautions.saved_step  # a replay needs the training's seed
+        return checkpoint_reader.newest_objects(options.directory, step) if options and step else {}
 
     # ------------------------------------------------------------ the set-up
 
@@ -300,16 +314,15 @@ class TrainCall:
     def _note_commit(self, site: CallSite) -> None:
         steps = self.steps
         steps.body.note_commit(steps.step, site)
-        if site and not steps.has_loaders and self.context.protected.stores_checkpoints:
+        if site and not steps.has_loaders and self.final_weights is not None:
             steps.body.call_at_end(site, self._end_loop)
 
     def _end_loop(self, has_failed: bool) -> None:
         with suppress(Interrupted, ConfigError, RuntimeError):  # the next call raises it again
-            for extension in self.extensions:
-                if has_failed:
-                    extension.lose_loop()
-                else:
-                    extension.end_loop(is_sure=False)
+            if not has_failed:
+                self.epochs.end_loop(is_sure=False)
+            elif self.final_weights is not None:
+                self.final_weights.lose_loop()
 
     def skip(self, site: CallSite = ()) -> None:
         self.steps.begin_call()
@@ -344,6 +357,8 @@ class TrainCall:
         self._result.is_returning = True
         for extension in self.extensions:
             extension.begin_return(is_stopped=is_stopped)
+        if self.final_weights is not None:
+            self.final_weights.begin_return()
         self.epochs.finish(is_stopped=is_stopped)
         steps.end_training()
         for extension in self.extensions:
@@ -354,12 +369,26 @@ class TrainCall:
         steps.lines.write(waits=True)
         if steps.has_stepped or not self.epochs.has_returned:  # else the code ran twice
             self._result.end_function()
+        if self.final_weights is not None:
+            self.final_weights.finish()
+            self._say_if_idle()
         for extension in reversed(self.extensions):
             extension.finish()
         if is_stopped or self.context.client.deferred_exit is not None:
             steps.checkpoints.stop_if_due()
         steps.check()
         protected.publish_all_steps()  # the leader decides about this result
+
+    def _say_if_idle(self) -> None:
+        """Say why a start from a checkpoint has made no step."""
+        point, steps, epochs = self.generation_context.resume_point, self.steps, self.epochs
+        is_idle = point.is_start and steps.is_protected and not steps.has_stepped
+        if is_idle and self.generation_context.rank == 0 and not epochs.is_finished:
+            say(
+                f"no step was left to make after the checkpoint of step {point.step}. To train "
+                f"further, {epochs.advice_for_more()}. To begin a new training, choose "
+                "another --checkpoint-dir"
+            )
 
     def close(self, *, is_interrupted: bool = False) -> None:
         """Release everything that belongs to the generation, because the script may still have its
@@ -370,6 +399,8 @@ class TrainCall:
         """
         for extension in self.extensions:
             extension.close()
+        if self.final_weights is not None:
+            self.final_weights.close()
         self.local_gradients.close()
         ddp.end_generation()
         adapters.end_call()

@@ -24,8 +24,9 @@ import threading
 import time
 from collections.abc import Callable
 from enum import IntFlag, auto
+from typing import TYPE_CHECKING
 
-from resilient.core import imports
+from resilient.core import imports, on_demand
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.devices.streams import side_streams
 from resilient.core.gradients.averaging import Gradients
@@ -36,9 +37,15 @@ from resilient.core.loop.tasks import Recurring
 from resilient.core.loop.votes import Votes
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
+from resilient.core.protocol.storage import StorageSettings
 from resilient.core.state.committed_step.live import FIRST_STEPS
 from resilient.core.state.small_state.rank_state import is_comparison_due
 from resilient.core.stderr import say
+
+if TYPE_CHECKING:
+    from resilient.core.loop import disk_trigger
+else:
+    disk_trigger = on_demand.module("resilient.core.loop.disk_trigger")
 
 SLOW_SHARE = 1 / 15
 """A step is slow if it takes more than this share of `--shutdown-timeout`. A wish takes up to three
@@ -60,32 +67,13 @@ class _Says(IntFlag):
     SLOW = auto()
 
 
-class DiskCheckpoints:
-    """The checkpoints that outlive all nodes. A job without a directory for them has none."""
-
-    def is_due(self, step: int) -> bool:
-        """Return whether `begin` may write this step. It is the same on all ranks."""
-        return False
-
-    def begin(self, step: int, *, is_needed: bool, replaces: bool) -> bool:
-        """Prepare to write the state that was just read, and return whether it is time. Collective.
-
-        Args:
-            is_needed: write the step before the training goes on, unless the disk has it.
-            replaces: the state takes the place of one for which the ranks have not voted.
-        """
-        return False
-
-    def confirm(self) -> None:
-        """Write what `begin` has prepared. A second call does nothing."""
-
-
 class Checkpoints:
-    """The checkpoints of one call of the train function. Extensions may set the first attributes.
+    """The checkpoints of one call of the train function.
 
     A step has the number that `job.step` has after it.
 
     Attributes:
+        disk: None if the job has no checkpoint directory.
         wishes: each returns whether this rank wants a checkpoint soon.
         needed_step: the training waits until this step is in memory and, without room, on disk.
         must_stop: the script has called `job.stop` on this rank.
@@ -103,7 +91,9 @@ class Checkpoints:
         gradients: Gradients,
         tasks: Recurring,
     ) -> None:
-        self.disk = DiskCheckpoints()
+        self.disk: disk_trigger.DiskTrigger | None = None
+        if StorageSettings.of(context.settings).checkpoints is not None:
+            self.disk = disk_trigger.DiskTrigger(context, place, votes)
         self.wishes: list[Callable[[], bool]] = []
         self.needed_step: int | None = None
         self.must_stop = self.is_open = self.is_slow = False
@@ -147,7 +137,7 @@ class Checkpoints:
             or is_comparison_due(step)
             or self.forecast.has_section(step)
             or any(self._tasks.due(step))
-            or self.disk.is_due(step)
+            or (self.disk is not None and self.disk.is_due(step))
             or any(is_needed(step) for is_needed in self.hooks.needs_checkpoint)
         )
 
@@ -234,7 +224,7 @@ class Checkpoints:
         is_lost, stops = protected.reduce([not protected.live.lasts_until_optimizer, self._stops])
         if is_lost and stops:
             self.confirm()
-        elif is_lost and is_written:
+        elif is_lost and is_written and self.disk is not None:
             self._votes.wait_for_all()
             self.disk.confirm()
 
@@ -254,7 +244,9 @@ class Checkpoints:
         is_needed = step == self.needed_step or self.forecast.is_before_end(step)
         has_copy = self._memory.is_on or self._protected.live.keeps_copy
         is_needed = not has_copy and any(self._protected.reduce([is_needed]))
-        return self.disk.begin(step, is_needed=is_needed, replaces=replaces)
+        return self.disk is not None and self.disk.begin(
+            step, is_needed=is_needed, replaces=replaces
+        )
 
     def copy_restored(self) -> None:
         """Make the copies of the restored step that a fault has prevented. Collective."""
@@ -263,7 +255,8 @@ class Checkpoints:
             self._begin_on_disk(step)
             if self._must_copy(step):
                 self._memory.copy(is_wanted=True, waits=True)
-            self.disk.confirm()
+            if self.disk is not None:
+                self.disk.confirm()
 
     def confirm(self) -> None:
         """Vote for the open checkpoint, and let it count. Collective.
@@ -276,7 +269,8 @@ class Checkpoints:
         self.is_open, self.is_slow = False, _Says.SLOW in says
         self._protected.confirm()
         self.newest_step = self._memory.step
-        self.disk.confirm()
+        if self.disk is not None:
+            self.disk.confirm()
         if not says & (_Says.PAUSE | _Says.STOP):
             return
         is_returning = self._protected.result.is_returning

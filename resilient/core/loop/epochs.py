@@ -30,7 +30,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from msgspec.structs import replace
@@ -56,6 +56,9 @@ from resilient.core.state.small_state.record import EpochStart
 from resilient.core.state.small_state.rng import Generators
 from resilient.core.stderr import say
 from resilient.errors import ConfigError, Interrupted
+
+if TYPE_CHECKING:
+    from resilient.core.loop.final_weights import FinalWeights
 
 NAME = "job.epochs"
 """Name of the `Epochs` object among the protected objects."""
@@ -131,8 +134,9 @@ class Epochs(Replicated, StepHooks):
         generation_context: GenerationContext,
         steps: Steps,
         extensions: CallExtensions,
+        final_weights: FinalWeights | None,
     ) -> None:
-        self._extensions = extensions
+        self._extensions, self._final_weights = extensions, final_weights
         self.num_ended = 0
         self.loaders: list[BaseLoader] = []
         self.new_loaders = NewLoaders(steps, context.protected.rank_state)
@@ -280,10 +284,10 @@ class Epochs(Replicated, StepHooks):
             if self.has_returned:
                 self._skip_the_rest()
                 self._skip_loop()
-                self._end_loop(is_sure=True)
+                self.end_loop(is_sure=True)
                 return
             if stays_ended:
-                self._end_loop(is_sure=True)
+                self.end_loop(is_sure=True)
                 self._skip_loop()
                 return
         while self._continues(num_epochs, max_steps):
@@ -294,7 +298,7 @@ class Epochs(Replicated, StepHooks):
             self.is_in_loop = True
             yield self.num_ended
             self.is_in_loop = False
-        self._end_loop(is_sure=True)
+        self.end_loop(is_sure=True)
 
     def _skip_loop(self) -> None:
         for extension in self._extensions:
@@ -306,8 +310,8 @@ class Epochs(Replicated, StepHooks):
 
     def _at_break(self, frame: FrameType | None) -> None:
         if frame is None:
-            for extension in self._extensions:
-                extension.lose_loop()
+            if self._final_weights is not None:
+                self._final_weights.lose_loop()
             return
         self._knew_of_stop = self.may_follow_signal
         # Python ignores exceptions while it closes a generator. The next call of a method of the
@@ -315,11 +319,14 @@ class Epochs(Replicated, StepHooks):
         with suppress(Interrupted, ConfigError, RuntimeError):
             self.may_have_returned = _loop_has_return(frame)
             if self._steps.phase is not StepPhase.ENDED and not self._steps.has_failed_read:
-                self._end_loop(is_sure=False)
+                self.end_loop(is_sure=False)
 
-    def _end_loop(self, *, is_sure: bool) -> None:
-        for extension in self._extensions:
-            extension.end_loop(is_sure=is_sure)
+    def end_loop(self, *, is_sure: bool) -> None:
+        """Note that a training loop has ended, so the code after it may overwrite the state."""
+        if self._final_weights is not None:
+            if self.is_in_epoch:
+                self._steps.end_batches()
+            self._final_weights.end_loop(is_sure=is_sure)
 
     def _continues(self, num_epochs: int | None, max_steps: int | None) -> bool:
         num_steps = self._steps.step + self._steps.is_made

@@ -6,7 +6,7 @@ All ranks call the extensions in the order of `resilient.ext.ORDER`, so a hook t
 may run collectives. A hook ends the generation with `Steps.leave_with`.
 
 An extension that takes over a decision of the kernel does not use a hook, but sets the one object
-that makes it: `Steps.strategy`, `Gradients.custom` or `Checkpoints.disk`.
+that makes it: `Steps.strategy` or `Gradients.custom`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -107,10 +107,6 @@ class CallExtension(StepHooks):
     def begin_call(self) -> None:
         """All ranks come here just before the train function."""
 
-    def saved_objects(self) -> Objects:
-        """Return the small values of a stored state, which a script needs before the restore."""
-        return {}
-
     def goes_back(self) -> bool:
         """Return whether the user has made the job give up steps after its resume point."""
         return False
@@ -183,16 +179,6 @@ class CallExtension(StepHooks):
 
     def skip_loop(self) -> None:
         """The script comes to a loop over `job.epochs` that has ended before this call."""
-
-    def end_loop(self, *, is_sure: bool) -> None:
-        """A training loop has ended, and the code after it may overwrite the state.
-
-        Args:
-            is_sure: False: the script has left the loop, perhaps after it has loaded other weights.
-        """
-
-    def lose_loop(self) -> None:
-        """An error is leaving a loop over `job.epochs`. This must not wait for the device."""
 
     # ------------------------------------------------------------ the end
 

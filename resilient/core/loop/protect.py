@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from resilient.adapter import registry as adapters
+from resilient.core import on_demand
 from resilient.core.data.base import BaseLoader
 from resilient.core.devices import groups
 from resilient.core.devices.mesh import is_fully_sharded
@@ -40,6 +41,9 @@ from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
     from resilient.adapter import Loop
+    from resilient.core.state.disk import starts
+else:
+    starts = on_demand.module("resilient.core.state.disk.starts")
 
 
 def protect(
@@ -79,6 +83,8 @@ def protect(
     _check_optimizers_resize(call)
     for extension in extensions:
         extension.restored(objects, step)
+    if call.disk_options is not None and call.generation_context.rank == 0:
+        starts.leave_newer(call.disk_options, call.generation_context.resume_point)
     if call.generation_context.resume_point.kind is ResumeKind.INITIAL:
         replicas = call.context.protected.replicas
         replicas.compare_tensors(has_ddp=steps.gradients.has_ddp)
@@ -92,8 +98,12 @@ def protect(
     call.begin_steps(objects, step)
     for extension in extensions:
         extension.begin_training(objects)
+    if steps.checkpoints.disk is not None:
+        steps.checkpoints.disk.begin_training()
     for extension in extensions:
         extension.before_loop(objects)
+    if call.final_weights is not None:
+        call.final_weights.watch_loads()
     _approach_loop(call)
     steps.check()
 

@@ -514,6 +514,8 @@ class Steps:
         self.vote_for_step(None)
         for hook in self.hooks.before_step_end:
             hook()
+        if self.checkpoints.disk is not None:
+            self.checkpoints.disk.before_step_end()
         self.strategy.close_step()
         self.pending.clear()
         self.clock.commit(self._context.step + 1)

@@ -37,8 +37,10 @@ from resilient.core.torch_private import lazy_gloo
 from resilient.errors import ConfigError, DeviceFault, Interrupted
 
 if TYPE_CHECKING:
+    from resilient.core.process import disk_orders
     from resilient.core.protocol import record_transfer
 else:
+    disk_orders = on_demand.module("resilient.core.process.disk_orders")
     record_transfer = on_demand.module("resilient.core.protocol.record_transfer")
 
 
@@ -104,6 +106,8 @@ class RankGeneration:
             context.page.set_step(0)
         for extension in self._extensions:
             extension.prepare(start)
+        if context.protected.disk is not None:
+            disk_orders.DiskOrders(context).prepare(start)
         if context.parallel is not None and start.mesh is None:
             raise ConfigError("parallel= needs a resilient-run of the same release")
 

@@ -22,8 +22,9 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import BadBatch, ErrorInfo, Harm, RankFinding, StateCopy
+from resilient.core.protocol.storage import BadCheckpoint, StorageInfo
 from resilient.core.state.small_state.rank_state import RecordsLost
-from resilient.errors import ConfigError
+from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 
 
 class Reporter:
@@ -118,6 +119,11 @@ class Reporter:
         info = failure.describe(failed.error, failed.harm, reentered=reentered, batch=batch)
         for extension in self._extensions:
             info = extension.describe_error(info, failed)
+        error, has_disk = failed.error, self._context.protected.disk is not None
+        if has_disk and isinstance(error, CheckpointError) and error.is_on_disk:
+            problem, is_damaged = failure.short_text(error), isinstance(error, CheckpointCorrupt)
+            checkpoint = BadCheckpoint(error.step or 0, problem, is_damaged)
+            info = StorageInfo.update(info, checkpoint=checkpoint)
         return info
 
     def _finding_of(self, call: TrainCall, failed: Failure) -> ErrorInfo | None:

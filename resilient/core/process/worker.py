@@ -9,11 +9,11 @@ import functools
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import torch
 
-from resilient.core import imports
+from resilient.core import imports, on_demand
 from resilient.core.devices import groups, timeouts
 from resilient.core.devices.device import harm_of
 from resilient.core.process import exits, failure, idle_rank_transfer, new_process
@@ -31,6 +31,11 @@ from resilient.core.protocol.model import Harm
 from resilient.core.stderr import say, say_directly
 from resilient.core.torch_private import gloo, late_sigterm
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
+
+if TYPE_CHECKING:
+    from resilient.core.process import disk_orders
+else:
+    disk_orders = on_demand.module("resilient.core.process.disk_orders")
 
 
 class WorkerLoop:
@@ -61,6 +66,8 @@ class WorkerLoop:
         """Begin with an empty training state, and with new extensions."""
         self.context = new_context(self.training, self._client)
         self.extensions = self.context.extensions.all(WorkerExtension)
+        has_disk = self.context.protected.disk is not None
+        self._disk = disk_orders.DiskOrders(self.context) if has_disk else None
         self.device = RankDevice(self.process, self.context)
 
     # ------------------------------------------------------------ the orders
@@ -106,13 +113,18 @@ class WorkerLoop:
         client.page.act(Activity.WAITING)
         for extension in self.extensions:
             extension.open()
+        if self._disk is not None:
+            self._disk.open()
         if variables := imports.variables_of_script(wire.NETWORK_PREFIXES):
             client.send(wire.NetworkVariables(variables))
         if variables := imports.variables_of_script(wire.CACHE_VARIABLES):
             client.send(wire.CacheVariables(variables))
         if reports:
             report = ev.WorkerReady(
-                wire.SELF, parallel=self.context.parallel, timeout_s=timeouts.longest_s()
+                wire.SELF,
+                durable_step=None if self._disk is None else self._disk.durable_step(),
+                parallel=self.context.parallel,
+                timeout_s=timeouts.longest_s(),
             )
             for extension in self.extensions:
                 report = extension.describe_worker(report)
@@ -155,6 +167,8 @@ class WorkerLoop:
             else:
                 for extension in self.extensions:
                     extension.carry_out(order)
+                if self._disk is not None:
+                    self._disk.carry_out(order)
 
     def _enter(self, start: wire.Start) -> None:
         """Run one generation, and answer its order with exactly one report."""
@@ -246,6 +260,8 @@ class WorkerLoop:
             # The context and its extensions refer to each other, so only a collection frees them.
             self.context.builds.drop()
             self.context.script = None
+        if has_finished and self.rank == 0 and self._disk is not None:
+            self._disk.finish()
         for extension in reversed(self.extensions):
             extension.close(self.rank, has_finished=has_finished)
         self.process.has_finished = True

@@ -27,7 +27,8 @@ def subclasses[Base](
         modules: by default, all modules of the library that have messages.
     """
     if modules is None:
-        kernel = [importlib.import_module(f"{__package__}.{name}") for name in ("events", "wire")]
+        names = "events", "wire", "storage"
+        kernel = [importlib.import_module(f"{__package__}.{name}") for name in names]
         modules = [*kernel, *extensions.modules(extensions.LIBRARY, "messages")]
     found = [
         value

@@ -2,18 +2,17 @@
 
 A generation calls the hooks of each `StateExtension` in this order:
 
-    Protected.protect   enter, own_objects, report, agree, divided, after_load, restored
+    Protected.protect   enter, own_objects, report, agree, after_load, restored
     each checkpoint     check_copy, checkpoint_begins
 
 All ranks call them at the same points, so those of `Protected.protect` may run collectives.
 """
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Set
 from typing import Protocol
 
 from resilient.core.extensions import ByType
 from resilient.core.protocol.model import ResumePoint, StateCopy
-from resilient.core.state.manifest import Placement
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.parts import Part
 
@@ -26,30 +25,6 @@ class StateSource(Protocol):
 
     def open(self, label: StateCopy) -> Part:
         """Return the part with one of these labels. No tensor is copied."""
-
-
-class StoredCheckpoints(Protocol):
-    """A place with checkpoints that outlive the job. It serves a durable resume point."""
-
-    def placement(self, step: int) -> Placement:
-        """Return the placement of the first shard of a checkpoint."""
-
-    def read(self, step: int, shards: Set[int]) -> list[Part]:
-        """Read these shards of a checkpoint."""
-
-    def read_record(self, step: int, rank: int) -> bytes | None:
-        """Return the `RankRecord` of a rank, or None if there is none."""
-
-    def has_older(self, step: int) -> bool:
-        """Return whether there is a checkpoint of an earlier step."""
-
-    def leave_records(self, in_memory: Sequence[int], loaded: tuple[int, int]) -> None:
-        """Store the records of this rank, because another rank may write their checkpoint.
-
-        Args:
-            in_memory: the steps of the memory checkpoints that may become this checkpoint.
-            loaded: the step and the number of sections of a checkpoint that is known to be there.
-        """
 
 
 class CopyCheck(Protocol):
@@ -88,18 +63,11 @@ class StateExtension:
     def agree(self, reports: Set[bytes]) -> None:
         """Take the different results of `report` on all ranks. Empty ones are left out."""
 
-    def divided(self, resume_point: ResumePoint) -> None:
-        """Note that the ranks have new shards. A comparison of the ranks may also cause this."""
-
     def after_load(self, resume_point: ResumePoint) -> None:
         """Look at the objects, which have the state now. The ranks have not compared it yet."""
 
     def restored(self, resume_point: ResumePoint) -> None:
         """Complete the restore, which all ranks have accepted. No copy has been made yet."""
-
-    def stored_checkpoints(self) -> StoredCheckpoints | None:
-        """Return the source for a restore from disk."""
-        return None
 
     # ------------------------------------------------------------ the checkpoints
 
@@ -131,9 +99,6 @@ class StateExtensions(ByType):
         pairs = {pair for reports in set(of_ranks) for pair in reports}
         for extension in self.each:
             extension.agree({report for name, report in pairs if name == type(extension).__name__})
-
-    def stored_checkpoints(self) -> StoredCheckpoints | None:
-        return next(filter(None, (extension.stored_checkpoints() for extension in self.each)), None)
 
     def check_copy(self, part: Part) -> list[CopyCheck]:
         return [check for extension in self.each if (check := extension.check_copy(part))]

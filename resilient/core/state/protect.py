@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
+from resilient.core import on_demand
 from resilient.core.extensions import LIBRARY, create
 from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.storage import StorageSettings
 from resilient.core.state.committed import KnownWrites
 from resilient.core.state.committed_step.changes import ScriptChanges
 from resilient.core.state.committed_step.closures import before_update
@@ -47,6 +49,9 @@ from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
     from resilient.core.protocol.record_transfer import RecordSender
+    from resilient.core.state.committed_step import disk
+else:
+    disk = on_demand.module("resilient.core.state.committed_step.disk")
 
 
 class Protected:
@@ -55,7 +60,7 @@ class Protected:
     Each of its parts has one job, which its class describes.
 
     Attributes:
-        after_checkpoint: functions that are called when a checkpoint on disk has begun.
+        disk: None if the job has no checkpoint directory.
 
     Args:
         page: the progress page, or None if the process has no agent.
@@ -94,10 +99,14 @@ class Protected:
         self.sources = Sources(context, live)
         self.replicas = Replicas(context, live, self.memory)
         self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
-        self.after_checkpoint: list[Callable[[], None]] = []
+        self.disk: disk.DiskSaver | None = None
+        settings = settings or WorkerSettings()
+        if (options := StorageSettings.of(settings).checkpoints) is not None:
+            context.checkpoint_directory = options.directory
+            self.disk = disk.DiskSaver(context, live, self.memory, self.sources)
         self._hooks: list[Any] = []
         self._with_gradient: set[str] | None = None  # the parameters after the first set-up
-        for of_package in create(LIBRARY, "state_extension", self, settings or WorkerSettings()):
+        for of_package in create(LIBRARY, "state_extension", self, settings):
             self.extensions.add(of_package)
 
     @property
@@ -183,8 +192,8 @@ class Protected:
         self.live.adopt(registry, restoration.placements, resume_point.step, hashes)
         if not self.live.keeps_copy:
             self._hook_into(registry)
-        for extension in extensions:
-            extension.divided(resume_point)
+        if self.disk is not None:
+            self.disk.remove_stale_files(resume_point)
         if resume_point.is_start:
             self.changes.read_restored()
         self.replicas.plan_comparison(registry, restoration)
@@ -277,8 +286,8 @@ class Protected:
         if (committed := self.live.committed) is not None:
             self.replay.undo_writes(committed)
         copies, in_memory = self.sources.describe()
-        if (copies or in_memory) and (stored := self.extensions.stored_checkpoints()) is not None:
-            stored.leave_records(in_memory, self._resumption.loaded)
+        if (copies or in_memory) and self.disk is not None:
+            self.disk.leave_records(in_memory, self._resumption.loaded)
         self.release()
         return copies
 
@@ -397,11 +406,6 @@ class Protected:
     @property
     def memory_checkpoints(self) -> MemoryCheckpoints | None:
         return self.context.memory_checkpoints
-
-    @property
-    def stores_checkpoints(self) -> bool:
-        """Whether the job has a place for checkpoints that outlive it."""
-        return self.context.stores_checkpoints
 
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
         """Wait for the checkpoints that the writer process of this node is writing."""

@@ -15,9 +15,6 @@ if TYPE_CHECKING:
     from resilient.core.state.extension import StateExtension
     from resilient.core.state.protect import Protected
 
-REQUIRES = ("storage",)
-"""A rollback looks for checkpoints, and keeps its request beside them."""
-
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     from resilient.ext.nan.call import Anomalies

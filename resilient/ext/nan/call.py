@@ -35,6 +35,7 @@ from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import NoAgent
 from resilient.core.loop.extension import CallExtension, Finding, Objects
 from resilient.core.protocol.steps import describe_steps
+from resilient.core.protocol.storage import StorageSettings
 from resilient.core.stderr import say
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import NanPrecautions, Spike
@@ -42,7 +43,6 @@ from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.nan.roll_backs import RollBacks, note_option
 from resilient.ext.nan.skipping import Skipping
 from resilient.ext.nan.skips import SkippedSteps
-from resilient.ext.storage.messages import StorageSettings
 
 if TYPE_CHECKING:
     from resilient.ext.nan.watch import StepWatch

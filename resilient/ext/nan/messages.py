@@ -30,7 +30,7 @@ from resilient.core.protocol.steps import (
     joined_steps,
     next_run,
 )
-from resilient.ext.storage.messages import BadCopy
+from resilient.core.protocol.storage import BadCopy
 
 
 class Poison(BadCopy, frozen=True, tag="Poison"):

@@ -19,13 +19,12 @@ import msgspec
 
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.steps import StepSpans, describe_steps, has_steps
+from resilient.core.protocol.storage import REQUEST_PREFIX, CheckpointOptions
 from resilient.core.state.protect import Protected
 from resilient.core.stderr import say
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.nan.messages import EmptyPass, NanPrecautions, Spike
 from resilient.ext.nan.skips import SkippedSteps
-from resilient.ext.storage.messages import CheckpointOptions
-from resilient.ext.storage.names import REQUEST_PREFIX
 
 _KEEP_MORE = (
     "To reach N steps back, set --checkpoint-dir, --checkpoint-every E, and --checkpoint-keep to "
@@ -36,7 +35,7 @@ _KEEP_MORE = (
 def write_request(directory: str, spike: Spike) -> None:
     """Write a request durably. Equal requests of many ranks make one file. Raises OSError."""
     from resilient import migration
-    from resilient.ext.storage.places import place_of
+    from resilient.core.places import place_of
 
     data = msgspec.json.encode(migration.with_version(msgspec.structs.replace(spike, is_new=False)))
     place_of(directory).put(f"{REQUEST_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json", data)
@@ -85,7 +84,7 @@ def describe_empty_pass(
     protected: Protected, options: CheckpointOptions | None
 ) -> EmptyPass | None:
     """Return what the leader needs for a roll-back after such a pass; None if the storage fails."""
-    from resilient.ext.storage.checkpoint_catalog import steps_in
+    from resilient.core.state.disk.checkpoint_catalog import steps_in
 
     with suppress(CheckpointError):
         on_disk = steps_in(options.directory) if options else []
@@ -150,8 +149,8 @@ class RollBacks:
     def _with_stored(self, found: Spike | None) -> Spike | None:
         """Join the requests in the files with this one, and remove the obsolete files."""
         from resilient import migration
-        from resilient.ext.storage.checkpoint_files import storage_errors
-        from resilient.ext.storage.places import place_of
+        from resilient.core.places import place_of
+        from resilient.core.state.disk.checkpoint_files import storage_errors
 
         skipped = self._skipped
         with storage_errors(place := place_of(self._directory)):
@@ -193,7 +192,7 @@ class RollBacks:
             return None
         if step and (self._point.is_of_other_code or not self._point.is_start):
             return None  # the user has removed the marker for the next start
-        from resilient.ext.storage.checkpoint_catalog import steps_in
+        from resilient.core.state.disk.checkpoint_catalog import steps_in
 
         first = max(step - options.roll_back, 0)
         steps = options.skip_steps or ((first, step - 1),)
@@ -226,7 +225,7 @@ class RollBacks:
         If the disk has checkpoints, one of them must be old enough. Otherwise the job would give up
         all of them, and a power cut would lose the whole training.
         """
-        from resilient.ext.storage.checkpoint_catalog import steps_in
+        from resilient.core.state.disk.checkpoint_catalog import steps_in
 
         memory = self._protected.memory_checkpoints
         try:

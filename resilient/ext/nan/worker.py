@@ -2,8 +2,8 @@
 
 from resilient.core.process.extension import Failure, WorkerExtension
 from resilient.core.protocol.model import ErrorInfo
+from resilient.core.protocol.storage import StorageSettings
 from resilient.ext.nan.messages import NanInfo
-from resilient.ext.storage.messages import StorageSettings
 
 
 class NanWorker(WorkerExtension):

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from resilient.core.state.extension import StateExtension
     from resilient.core.state.protect import Protected
 
-REQUIRES = ("nan", "storage", "updates")
+REQUIRES = ("nan", "updates")
 """The suspicions belong to a code version. Repeated steps may begin at a stored checkpoint, and
 must skip the same steps."""
 

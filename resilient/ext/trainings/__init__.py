@@ -4,16 +4,13 @@ Begin to read at sequence.py.
 
 from typing import TYPE_CHECKING
 
-from resilient.ext.storage.messages import StorageSettings
+from resilient.core.protocol.storage import StorageSettings
 
 if TYPE_CHECKING:
     from resilient.core.loop.call import TrainCall
     from resilient.core.loop.context import ProcessContext
     from resilient.core.loop.extension import CallExtension
     from resilient.core.process.extension import WorkerExtension
-
-REQUIRES = ("storage",)
-"""The results of the trainings lie in its places."""
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:

@@ -19,7 +19,7 @@ from resilient.errors import ConfigError
 from resilient.ext.trainings.messages import TrainingSettings, place_of_training
 
 if TYPE_CHECKING:
-    from resilient.ext.storage.places import Place
+    from resilient.core.places import Place
 
 MAX_BYTES = 16 << 20
 """The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
@@ -42,7 +42,7 @@ def places_of(number: int, *, with_copy: bool = False) -> list[Place]:
     Args:
         with_copy: add its place in `--checkpoint-copy-to`, if there is one.
     """
-    from resilient.ext.storage.places import place_of
+    from resilient.core.places import place_of
 
     settings = startup.read_settings()
     if not TrainingSettings.of(settings).results_directory:

@@ -32,13 +32,13 @@ import torch
 from resilient.core.devices import groups
 from resilient.core.process.script import preamble
 from resilient.core.protocol import startup
+from resilient.core.protocol.storage import StorageSettings
 from resilient.core.setup import switches
 from resilient.core.setup.holders import MISSING
 from resilient.core.setup.initial_globals import InitialGlobals
 from resilient.core.state import encoding
 from resilient.core.state.small_state.rng import Generators, RandomState
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.ext.storage.messages import StorageSettings
 from resilient.ext.trainings import files
 from resilient.ext.trainings.calls import Call, Digests, digests_of, first_difference
 from resilient.ext.trainings.messages import FINISHED

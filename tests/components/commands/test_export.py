@@ -16,6 +16,8 @@ from resilient import State
 from resilient.adapter import Shard, Slice
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.state.boxes import MeshAxis
+from resilient.core.state.disk import checkpoint_writer
+from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.manifest import (
     Component,
     FlatRange,
@@ -28,8 +30,6 @@ from resilient.core.state.manifest import (
 )
 from resilient.core.state.objects.nested import with_nested
 from resilient.core.state.parts import Part
-from resilient.ext.storage import checkpoint_writer
-from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient_run.commands import tools
 from tests.components.state.writing import (
     checkpoint_step,

@@ -10,11 +10,11 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import resilient
+from resilient.core.loop.final_weights import FinalWeights
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.protocol.resume_point import alone, newest_resume_point
 from resilient.core.state.committed_step.sources import OwnPart
 from resilient.errors import Interrupted
-from resilient.ext.storage.final_weights import FinalWeights
 from tests.components.loop.test_steps import BEGINNING, DATA, Process, train_on
 from tests.components.ranks import run_ranks
 from tests.components.state.writing import disk_of
@@ -206,7 +206,8 @@ def test_the_last_checkpoint_lacks_what_the_code_after_the_loop_writes(tmp_path:
     protected = (process := Process()).context.protected
     disk_of(protected, tmp_path)
     with process.enter() as job:
-        job._call.extensions.add(FinalWeights(job._call))
+        call = job._call
+        call.final_weights = call.epochs._final_weights = FinalWeights(call.context, call.steps)
         model, optimizer = protect(job)
         for _ in range(11):
             train_on(DATA, model, optimizer)

@@ -10,7 +10,7 @@ import pytest
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
 from resilient.core.protocol.model import StateCopy
-from resilient.ext.storage.messages import (
+from resilient.core.protocol.storage import (
     CheckpointOptions,
     Persist,
     Persisted,

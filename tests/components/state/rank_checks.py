@@ -22,6 +22,7 @@ from resilient.core.state import watch
 from resilient.core.state.committed_step.replicas import Replicas
 from resilient.core.state.committed_step.resumption import Resumption
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.disk import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.moving import direct, restore, transfer
@@ -35,7 +36,6 @@ from resilient.core.state.small_state.record import record_of
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.core.torch_private import gloo
 from resilient.errors import ConfigError, Interrupted
-from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from tests.components.state.passes import Passes
 from tests.components.state.writing import (
     checkpoint_step,

@@ -27,19 +27,19 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.page import Page
+from resilient.core.protocol.storage import Persist
 from resilient.core.protocol.wire import SELF
 from resilient.core.state.copies import slots
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.part_files import PartImage, read_image
+from resilient.core.state.disk import checkpoint_reader
+from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.objects.nested import with_nested
 from resilient.core.state.objects.plain import State
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state.rank_state import RankState, RecordsLost
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.checkpoint_files import DiskRequest
-from resilient.ext.storage.messages import Persist
 from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
 from tests.components.state.writing import (

@@ -24,7 +24,6 @@ from resilient.core.state.moving.shard_checks import check_restored, difference_
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import local_of
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.ext.storage.state import DiskSaver
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state.writing import checkpoint_section, checkpoint_step, disk_of, persist
@@ -170,7 +169,7 @@ def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
     model.register_buffer("late", torch.full((2 + rank,), 7))
     checkpoint_step(entries.state, 1)
     # Without this collective, rank 0 could still be removing unfinished checkpoints in `enter`.
-    entries.state.extensions[DiskSaver].survey(1, lists=False)
+    entries.state.disk.survey(1, lists=False)
     persist(entries.state, disk)
     dist.barrier()
 

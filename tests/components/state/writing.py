@@ -13,15 +13,15 @@ from torch import Tensor
 
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.storage import CheckpointOptions, StorageSettings
+from resilient.core.state.committed_step.disk import DiskSaver
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.disk.checkpoint_catalog import checkpoints_in
+from resilient.core.state.disk.checkpoint_reader import problem_of
 from resilient.core.state.manifest import Component, Manifest, Metadata, Placement, entry_of
 from resilient.core.state.parts import Part, as_part
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import StateSnapshot
-from resilient.ext.storage.checkpoint_catalog import checkpoints_in
-from resilient.ext.storage.checkpoint_reader import problem_of
-from resilient.ext.storage.messages import CheckpointOptions, StorageSettings
-from resilient.ext.storage.state import DiskSaver
 from resilient_run.core.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until
 
@@ -69,10 +69,11 @@ def persist(protected: Protected, directory: str | Path, **options: Any) -> None
 
 def disk_of(protected: Protected, directory: str | Path) -> DiskSaver:
     """Let a state have its checkpoints in this directory from now on, and return their saver."""
-    if protected.extensions.get(DiskSaver) is None:
-        protected.extensions.add([DiskSaver(protected, "")])
-    protected.extensions[DiskSaver].directory = str(directory)
-    return protected.extensions[DiskSaver]
+    protected.context.checkpoint_directory = str(directory)
+    if protected.disk is None:
+        parts = protected.context, protected.live, protected.memory, protected.sources
+        protected.disk = DiskSaver(*parts)
+    return protected.disk
 
 
 def with_disk(directory: str | Path | None, **options: Any) -> Protected:

@@ -15,8 +15,8 @@ import torch
 import torch.distributed as dist
 
 from resilient.core.protocol import events as ev
+from resilient.core.protocol.storage import Persisted
 from resilient.core.torch_private import gloo
-from resilient.ext.storage.messages import Persisted
 from tests.components.harness import Agent, Worker
 from tests.components.ranks import run_ranks
 from tests.support.warm import WarmServer
@@ -33,7 +33,7 @@ from resilient.errors import Interrupted
 from resilient.core.torch_private import gloo, lazy_gloo
 from resilient.core.devices import groups
 from resilient.core.process.agent_client import AgentClient
-from resilient.ext.storage.messages import Persisted
+from resilient.core.protocol.storage import Persisted
 
 client = AgentClient.from_environment()
 client.open()
@@ -165,7 +165,7 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.devices import groups
 from resilient.core.process.agent_client import AgentClient
-from resilient.ext.storage.messages import Persisted
+from resilient.core.protocol.storage import Persisted
 
 client = AgentClient.from_environment()
 client.open()

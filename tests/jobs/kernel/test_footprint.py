@@ -39,11 +39,6 @@ NEEDED_WHILE_OFF = {
     # The leader must understand a node that has the option, although its own node has not.
     "resilient_run.ext.rehearsal.policy",
     "resilient_run.ext.verify.policy",
-    # The extension `trainings` keeps the result of a training in a temporary directory.
-    "resilient.ext.storage.names",
-    "resilient.ext.storage.places",
-    "resilient.ext.storage.places.disk",
-    "resilient.ext.storage.places.place",
     # This is an entry point, which torch loads in each process.
     "resilient_run.core.rendezvous.etcd",
     "resilient_run.core.rendezvous.etcd.torchrun",
@@ -78,6 +73,14 @@ ON_DEMAND = (
     "resilient.core.devices.nccl_hooks",
     "resilient.core.state.sums",
     "resilient_run.ext.machines.health.gpu",
+    # for `--checkpoint-dir`
+    "resilient.core.loop.disk_trigger",
+    "resilient.core.loop.final_weights",
+    "resilient.core.places.bucket",
+    "resilient.core.places.fence",
+    "resilient.core.process.disk_orders",
+    "resilient.core.state.committed_step.disk",
+    "resilient.core.state.disk",
     # for sharded states
     "resilient.core.gradients.allreduce",
     "resilient.core.protocol.mesh.choice",

@@ -21,8 +21,8 @@ from resilient.core.protocol import startup, wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import ErrorInfo, StateCopy
 from resilient.core.protocol.page import Page
+from resilient.core.protocol.storage import Persist, Persisted
 from resilient.ext.inject.messages import InjectStart
-from resilient.ext.storage.messages import Persist, Persisted
 
 LAST_STEP = 10
 # Not from os.environ, where a spare ends when it reads its rank.

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Outcome, Plan
+from resilient.core.protocol.storage import Persist, Persisted
 from resilient.ext.nan.messages import Anomaly, NanConfig, NanInfo, NanPrecautions, WrongStep
-from resilient.ext.storage.messages import Persist, Persisted
 from resilient_run.core.decisions.state import Decision
 from resilient_run.ext.machines.messages import OpenTrials
 

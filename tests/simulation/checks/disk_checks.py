@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import INSIDE, Outcome, Phase, ResumeKind, Worker
-from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints, StoragePoint
+from resilient.core.protocol.storage import Persist, Persisted, ScanCheckpoints, StoragePoint
 from resilient_run.core.decisions.cluster import log as ch
 from resilient_run.core.decisions.state import Decision, JobState
 from resilient_run.ext.storage.last_write import MAX_BACK_OFF_S

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import ErrorInfo, Plan
+from resilient.core.protocol.storage import StoragePoint
 from resilient.ext.script_checks.messages import (
     Recomputation,
     RecomputationInfo,
     RecomputationPrecautions,
     RecomputationStage,
 )
-from resilient.ext.storage.messages import StoragePoint
 
 if TYPE_CHECKING:
     from tests.simulation.world.cluster import Cluster

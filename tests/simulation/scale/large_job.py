@@ -26,8 +26,8 @@ from resilient.core.protocol.model import (
     WorkerReport,
 )
 from resilient.core.protocol.resume_point import in_runs
+from resilient.core.protocol.storage import Persist, Persisted
 from resilient.ext.machines.messages import JoinedMachine, Machine, RankWork, WorkMeasured
-from resilient.ext.storage.messages import Persist, Persisted
 from resilient.ext.updates.messages import RunsCode
 from resilient_run.core.decisions.cluster import leader
 from resilient_run.core.decisions.cluster import log as ch

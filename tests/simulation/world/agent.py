@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Outcome, Worker
 from resilient.core.protocol.resume_point import in_runs
+from resilient.core.protocol.storage import Persist, ScanCheckpoints
 from resilient.errors import RendezvousError
 from resilient.ext.machines.messages import RankWork, RunNodeTest, WorkMeasured
-from resilient.ext.storage.messages import Persist, ScanCheckpoints
 from resilient.ext.updates.messages import RunsCode
 from resilient_run.core.decisions.cluster import leader, node
 from resilient_run.core.decisions.cluster import log as ch

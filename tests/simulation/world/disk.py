@@ -9,7 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol.model import Plan
-from resilient.ext.storage.messages import BadCheckpoint, Persist
+from resilient.core.protocol.storage import BadCheckpoint, Persist
 from tests.simulation.world.state_lineage import ROOT
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import ErrorInfo, Plan, ResumeKind
+from resilient.core.protocol.storage import StorageInfo, StoragePoint
 from resilient.ext.nan.messages import NanInfo, NanPrecautions
-from resilient.ext.storage.messages import StorageInfo, StoragePoint
 from resilient.ext.updates.messages import UpdatePoint
 from tests.simulation.world.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from tests.simulation.world.state_lineage import ROOT

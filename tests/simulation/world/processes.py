@@ -20,9 +20,9 @@ from resilient.core.protocol.model import (
     StateCopy,
     Worker,
 )
+from resilient.core.protocol.storage import Persist, Persisted, ScanCheckpoints
 from resilient.ext.nan.messages import NanInfo, NanPrecautions, Poison
 from resilient.ext.outages.messages import OutageInfo
-from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
 from resilient.ext.updates.messages import RunsCode, UpdatePoint
 from resilient_run.core.decisions.cluster import node_messages as nm
 from tests.simulation.faults.outages import IN_SET_UP

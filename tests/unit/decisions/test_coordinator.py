@@ -22,6 +22,7 @@ from resilient.core.protocol.model import (
     Worker,
 )
 from resilient.core.protocol.resume_point import alone
+from resilient.core.protocol.storage import Persisted
 from resilient.errors import ConfigError
 from resilient.ext.machines.messages import (
     HealthCheckFailed,
@@ -37,7 +38,6 @@ from resilient.ext.machines.messages import (
     WorkMeasured,
 )
 from resilient.ext.services.messages import ServiceAwaited, ServicesUsed, ServiceUse
-from resilient.ext.storage.messages import Persisted
 from resilient.ext.trainings.messages import TrainingAsked
 from resilient.ext.updates.messages import CodeObtained, Update, UpdateRequested
 from resilient_run.core.decisions.faults import verdict as policy

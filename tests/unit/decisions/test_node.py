@@ -21,15 +21,15 @@ from resilient.core.protocol.model import (
     WorkerReport,
     runs_of,
 )
-from resilient.errors import ConfigError
-from resilient.ext.machines.messages import HealthCheckFailed, HealthRestored
-from resilient.ext.storage.messages import (
+from resilient.core.protocol.storage import (
     BadCheckpoint,
     Persist,
     Persisted,
     ScanCheckpoints,
     StorageInfo,
 )
+from resilient.errors import ConfigError
+from resilient.ext.machines.messages import HealthCheckFailed, HealthRestored
 from resilient_run.core.decisions.cluster import log as ch
 from resilient_run.core.decisions.cluster import node as n
 from resilient_run.core.decisions.cluster import node_messages as nm

@@ -26,8 +26,8 @@ from resilient.core.protocol.model import (
 )
 from resilient.core.protocol.ranks import iterate
 from resilient.core.protocol.setbacks import Setbacks
+from resilient.core.protocol.storage import Persist, Persisted
 from resilient.ext.machines.messages import HealthCheckFailed
-from resilient.ext.storage.messages import Persist, Persisted
 from resilient_run.core.decisions.cluster.log import Published
 from resilient_run.core.decisions.job import coordinator, failover
 from resilient_run.core.decisions.members.placement import show

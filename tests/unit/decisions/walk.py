@@ -28,8 +28,8 @@ from resilient.core.protocol.model import (
     Status,
     Worker,
 )
+from resilient.core.protocol.storage import Persist, Persisted, ScanCheckpoints
 from resilient.ext.machines.messages import HealthCheckFailed, MoveRanks, Remedy, WorkerSlow
-from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
 from resilient_run.core.decisions.job import coordinator
 from resilient_run.core.decisions.state import Decision
 from resilient_run.ext.storage.last_write import LastWrite

@@ -26,6 +26,15 @@ from resilient.core.protocol.model import (
     StateCopy,
     Worker,
 )
+from resilient.core.protocol.storage import (
+    BadCopy,
+    ClaimStatus,
+    LeaveRandom,
+    MayPersist,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+)
 from resilient.ext.inject.messages import InjectStart
 from resilient.ext.machines.messages import (
     ClearMachine,
@@ -40,15 +49,6 @@ from resilient.ext.machines.messages import (
 )
 from resilient.ext.nan.messages import SkipSteps
 from resilient.ext.services.messages import ExcuseRanks
-from resilient.ext.storage.messages import (
-    BadCopy,
-    ClaimStatus,
-    LeaveRandom,
-    MayPersist,
-    Persist,
-    Persisted,
-    ScanCheckpoints,
-)
 from resilient.ext.trainings.messages import NextTraining, TrainingAsked
 from resilient.ext.updates.messages import AnnounceUpdate, Update
 from resilient_run.core.journal import flat_json

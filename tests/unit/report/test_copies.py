@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from resilient.core.protocol.model import Plan, RankRun, ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.setbacks import CopyInterval
-from resilient.ext.storage.messages import CheckpointOptions
+from resilient.core.protocol.storage import CheckpointOptions
 from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
 
 RUNS = tuple(RankRun(node, 0, 0, 1) for node in "abcd")

@@ -10,8 +10,8 @@ from resilient.core.loop.metrics import MetricsLog
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import Config, ErrorInfo, Outcome, Status, WorkerReport
+from resilient.core.protocol.storage import Persisted
 from resilient.ext.machines.messages import JudgeNode, NodeStanding
-from resilient.ext.storage.messages import Persisted
 from resilient.ext.verify.messages import FirstResult, VerifyInfo
 from resilient_run.core.decisions.cluster.log import Published
 from resilient_run.core.decisions.job import failover

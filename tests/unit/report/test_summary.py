@@ -8,8 +8,8 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import ErrorInfo, FaultKind, Outcome, Phase, RankStack, StateCopy
+from resilient.core.protocol.storage import BadCheckpoint, Persist, Persisted, StorageInfo
 from resilient.ext.machines.messages import PaceChanged
-from resilient.ext.storage.messages import BadCheckpoint, Persist, Persisted, StorageInfo
 from resilient_run.report.journal import Journal, read_journal
 from resilient_run.report.summarizer import summarize
 from resilient_run.report.summary import Summary

@@ -9,8 +9,8 @@ import fnmatch
 import hashlib
 from contextlib import suppress
 
+from resilient.core.places import place_of
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import place_of
 from resilient_run.ext.storage.access import naming_errors
 
 _OF_ONE_TRAINING = {"resume_from": 0, "roll_back": 0, "skip_steps": ()}

@@ -45,10 +45,10 @@ def create_policy(config: Config) -> Policy | None:
 
 def preloaded_modules(options: Options) -> Iterator[str]:
     if options.checkpoint_dir:
-        yield "resilient.ext.storage.worker"
-        yield "resilient.ext.storage.call"
-        yield "resilient.ext.storage.state"
-        yield "resilient.ext.storage.final_weights"
+        yield "resilient.core.process.disk_orders"
+        yield "resilient.core.loop.disk_trigger"
+        yield "resilient.core.state.committed_step.disk"
+        yield "resilient.core.loop.final_weights"
         yield "resilient_run.ext.storage.sink"
 
 

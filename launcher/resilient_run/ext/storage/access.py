@@ -10,11 +10,11 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from resilient.core.places import DiskPlace, Place, place_of
+from resilient.core.places.place import try_out
 from resilient.core.protocol.model import Outcome
 from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import DiskPlace, Place, place_of
-from resilient.ext.storage.places.place import try_out
 from resilient_run.core.exit_codes import CannotBegin
 from resilient_run.ext.storage.claims import wait_vacant
 

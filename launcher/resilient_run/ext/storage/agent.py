@@ -8,14 +8,15 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
+from resilient.core.places import place_of
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import (
     Outcome,
 )
+from resilient.core.protocol.node_memory.disk_turns import disk_cost_ns
 from resilient.core.protocol.startup import WorkerSettings
-from resilient.errors import ConfigError
-from resilient.ext.storage.messages import (
+from resilient.core.protocol.storage import (
     CheckpointOptions,
     InBucket,
     LeaveRandom,
@@ -25,8 +26,7 @@ from resilient.ext.storage.messages import (
     ScanCheckpoints,
     StorageSettings,
 )
-from resilient.ext.storage.places import place_of
-from resilient.ext.storage.turns import disk_cost_ns
+from resilient.errors import ConfigError
 from resilient_run.core.agent.context import AgentContext
 from resilient_run.core.agent.service import AgentResult, AgentService, Handlers, Preparation
 from resilient_run.core.decisions.cluster import node_messages as nm

@@ -10,9 +10,9 @@ import asyncio
 import socket
 from contextlib import suppress
 
+from resilient.core.places import Place, place_of
+from resilient.core.protocol.storage import ClaimStatus
 from resilient.errors import ConfigError
-from resilient.ext.storage.messages import ClaimStatus
-from resilient.ext.storage.places import Place, place_of
 from resilient_run.core.agent.context import AgentContext
 from resilient_run.core.decisions.cluster.rules import node_rules
 from resilient_run.core.network import names

@@ -27,8 +27,8 @@ from contextlib import suppress
 
 import msgspec
 
+from resilient.core.places import Place, fence
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import Place, fence
 from resilient_run.core.network import names
 
 RENEW_S = 3.0

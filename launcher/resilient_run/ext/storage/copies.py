@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from resilient.core.places import Place, place_of
 from resilient.core.protocol.model import Outcome
+from resilient.core.protocol.storage import GIVEN_UP, CheckpointOptions, ClaimStatus
 from resilient.errors import CheckpointError, ConfigError
-from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions, ClaimStatus
-from resilient.ext.storage.places import Place, place_of
 from resilient_run.core.exit_codes import CannotBegin
 from resilient_run.core.lifeline import Lifeline
 from resilient_run.core.threads import in_thread

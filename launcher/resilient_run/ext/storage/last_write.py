@@ -12,7 +12,7 @@ from typing import NamedTuple
 from resilient.core.protocol.model import INSIDE, Outcome, StateCopy, Wait, WaitKind, Worker
 from resilient.core.protocol.ranks import full
 from resilient.core.protocol.resume_point import Choice, choose_copies
-from resilient.ext.storage.messages import Persist, Persisted
+from resilient.core.protocol.storage import Persist, Persisted
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.ending import close

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from resilient.core.protocol.events import Effect
-from resilient.ext.storage.messages import Persist
+from resilient.core.protocol.storage import Persist
 from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.output.narrator import Narrator

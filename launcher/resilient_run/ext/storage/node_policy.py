@@ -9,7 +9,7 @@ from resilient.core.protocol.messages import Extra
 from resilient.core.protocol.model import (
     Worker,
 )
-from resilient.ext.storage.messages import Persist, Persisted, StorageInfo
+from resilient.core.protocol.storage import Persist, Persisted, StorageInfo
 from resilient_run.core.decisions.cluster import node_messages as nm
 from resilient_run.core.decisions.cluster.node_policy import (
     Handler,

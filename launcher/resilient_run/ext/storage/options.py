@@ -5,8 +5,8 @@ import re
 from argparse import Namespace
 
 from resilient import migration
+from resilient.core.places import place_of
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import place_of
 from resilient_run import values
 
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Fault, Phase, Plan, Wait
-from resilient.ext.storage.messages import Persisted, StorageInfo, StoragePoint
+from resilient.core.protocol.storage import Persisted, StorageInfo, StoragePoint
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.policy import (

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Outcome, ResumeKind, ResumePoint, Wait, WaitKind, Worker
-from resilient.ext.storage.messages import BadCheckpoint, Persisted, ScanCheckpoints, StorageInfo
+from resilient.core.protocol.storage import BadCheckpoint, Persisted, ScanCheckpoints, StorageInfo
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults.verdict import is_excused

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state.copies.memory_checkpoint import SlotContent
+from resilient.core.state.disk import checkpoint_writer
+from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.encoding import decode
-from resilient.ext.storage import checkpoint_writer
-from resilient.ext.storage.checkpoint_files import DiskRequest
 
 
 class DirectorySink:

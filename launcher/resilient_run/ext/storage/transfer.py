@@ -15,17 +15,17 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from resilient.core.places import DiskPlace, Place, fence, place_of
+from resilient.core.places.place import try_out
+from resilient.core.protocol.storage import GIVEN_UP, CheckpointOptions
 from resilient.core.protocol.wire import FROZEN
+from resilient.core.state.disk import checkpoint_catalog, checkpoint_retention
+from resilient.core.state.disk.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
+from resilient.core.state.disk.checkpoint_files import INDEX, check_files, compare, measure, reading
+from resilient.core.state.disk.checkpoint_folder import NewFolder
 from resilient.core.stderr import one_line
 from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
-from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
-from resilient.ext.storage.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
-from resilient.ext.storage.checkpoint_files import INDEX, check_files, compare, measure, reading
-from resilient.ext.storage.checkpoint_folder import NewFolder
-from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
-from resilient.ext.storage.places import DiskPlace, Place, fence, place_of
-from resilient.ext.storage.places.place import try_out
 from resilient_run.ext.storage.access import locked
 from resilient_run.ext.storage.claims import claimants_of, wait_vacant
 from resilient_run.ext.storage.copies import DONE, FAILED, OUTAGE, STORED, read_returns

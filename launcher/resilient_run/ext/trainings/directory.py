@@ -8,8 +8,8 @@ import hashlib
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 
+from resilient.core.places import Place, place_of
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import Place, place_of
 from resilient.ext.trainings.messages import (
     FINISHED,
     place_of_training,

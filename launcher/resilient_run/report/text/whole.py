@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from resilient.core.protocol.model import Fault, FaultKind, Outcome, stop_reason
 from resilient.core.protocol.steps import describe_steps, joined_steps
+from resilient.core.protocol.storage import StorageInfo, checkpoint_name
 from resilient.core.stderr import printable
 from resilient_run.report import features
 from resilient_run.report.incidents import Incident, incidents_of, machines_of
@@ -155,7 +156,7 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     elif (
         cause.error is not None
         and with_traceback
-        and features.storage.StorageInfo.of(cause.error).checkpoint is None
+        and StorageInfo.of(cause.error).checkpoint is None
     ):
         lines += _evidence("the traceback", cause, cause.error.text)
     when = ""
@@ -320,7 +321,7 @@ def _mesh_lines(meshes: Sequence[MeshUse]) -> list[str]:
 def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
     lines = []
     if summary.durable_step is not None:
-        path = os.path.join(checkpoint_dir, features.storage.checkpoint_name(summary.durable_step))
+        path = os.path.join(checkpoint_dir, checkpoint_name(summary.durable_step))
         known = f"latest checkpoint: {path}"
         lines.append(known if checkpoint_dir else f"latest step on disk: {summary.durable_step}")
     # Only the agent passes `checkpoint_dir`. It prints its report before the last upload ends, so

@@ -4,6 +4,7 @@ import signal
 from collections.abc import Sequence
 
 from resilient.core.protocol.model import ErrorInfo, Fault, FaultKind, Harm
+from resilient.core.protocol.storage import StorageInfo
 from resilient_run.report import features
 
 MAX_MESSAGE_CHARS = 400
@@ -21,7 +22,7 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
         return str(fault.error.finding)
     if (
         fault.error is not None
-        and (checkpoint := features.storage.StorageInfo.of(fault.error).checkpoint) is not None
+        and (checkpoint := StorageInfo.of(fault.error).checkpoint) is not None
     ):
         return checkpoint.problem
     who = "a process without a rank" if fault.rank is None else f"rank {fault.rank}"

@@ -32,6 +32,8 @@ class RankContext:
     Attributes:
         page, note, memory_checkpoints: see `Protected`.
         holder: writes the result of a training, and the state for a new process.
+        checkpoint_directory: has the checkpoints on disk. "": the job has none.
+        after_disk_checkpoint: functions that are called when one of them has begun.
         extensions: those of the state.
         needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
@@ -56,6 +58,8 @@ class RankContext:
     note: Callable[[str], None]
     memory_checkpoints: MemoryCheckpoints | None
     holder: ImageHolder
+    checkpoint_directory: str = ""
+    after_disk_checkpoint: list[Callable[[], None]] = field(default_factory=list)
     extensions: StateExtensions = field(default_factory=StateExtensions)
     needs_first_weights: bool | None = None
     local_group: int | None = None
@@ -134,11 +138,6 @@ class RankContext:
         """Return the combination of the numbers of all ranks; see `reduce_words`. Collective."""
         group = self.peers()
         return words if group is None else reduce_words(words, combine, group)
-
-    @property
-    def stores_checkpoints(self) -> bool:
-        """Whether the job has a place for checkpoints that outlive it."""
-        return self.extensions.stored_checkpoints() is not None
 
     def wait_for_copies(self) -> None:
         """Wait for copies that are still being made, because the state is about to change."""

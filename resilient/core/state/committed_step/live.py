@@ -389,7 +389,7 @@ class LiveState:
         """Keep the names that a manifest contains, because a part outlives the objects."""
         assert self.registry is not None
         self._names = Manifest(aliases=self.registry.aliases, ranges=self.registry.ranges)
-        if self._context.stores_checkpoints:
+        if self._context.checkpoint_directory:
             self._names = export_names.for_export(
                 self._names, self.registry, self._context.find_models
             )

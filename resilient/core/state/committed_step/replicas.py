@@ -17,7 +17,7 @@ import msgspec
 
 from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
-from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.model import ResumeKind
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.core.state.committed_step.memory import MemorySaver
@@ -38,9 +38,11 @@ from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
+    from resilient.core.state.disk import checkpoint_writer
     from resilient.core.state.moving import shard_checks, spreading
     from resilient.core.state.moving.sharding import Layouts
 else:
+    checkpoint_writer = on_demand.module("resilient.core.state.disk.checkpoint_writer")
     shard_checks = on_demand.module("resilient.core.state.moving.shard_checks")
     spreading = on_demand.module("resilient.core.state.moving.spreading")
 
@@ -320,8 +322,8 @@ class Replicas:
         live.placements = shard_map.placements(place, context.rank)
         live.show_shards()
         context.divide(shard_map)
-        for extension in context.extensions.each:
-            extension.divided(ResumePoint(ResumeKind.MEMORY, step))
+        if context.checkpoint_directory:
+            checkpoint_writer.forget_records(context.checkpoint_directory, context.rank, step)
         # If the step in progress has overwritten the committed one, the copies begin after it.
         (first,) = max(context.distinct([step if live.has_step(step) else step + 1]))
         self._memory.enter(place.generation, first)

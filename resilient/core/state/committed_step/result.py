@@ -2,7 +2,7 @@
 
 The *result* of a training is the state that its last step has left. A script may overwrite it, for
 example with its best weights. So a job with a checkpoint directory sets the result aside first.
-ext/storage/final_weights.py finds the moments for this.
+core/loop/final_weights.py finds the moments for this.
 """
 
 import os
@@ -74,7 +74,7 @@ class KeptResult:
         live = self._live
         live.follow_modules()
         committed, registry = live.committed, live.registry
-        if not self._context.stores_checkpoints or committed is None or registry is None:
+        if not self._context.checkpoint_directory or committed is None or registry is None:
             return
         if is_committed and self._result is not None and committed is self._result.state:
             return
@@ -159,5 +159,5 @@ class KeptResult:
         if committed is None or self._live.registry is None or committed.is_dirty:
             return
         committed.take_marks()  # there are some if no epoch was left
-        if not committed.verify() and not self._context.stores_checkpoints:
+        if not committed.verify() and not self._context.checkpoint_directory:
             committed.accept()  # no checkpoint is written, and a recovery can use the changed state

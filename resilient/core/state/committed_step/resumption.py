@@ -20,7 +20,6 @@ from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.committed_step.memory import MemorySaver
 from resilient.core.state.committed_step.sources import LoadedParts, Sources, copies_in
-from resilient.core.state.extension import StoredCheckpoints
 from resilient.core.state.manifest import Placement, StateDivision
 from resilient.core.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.core.state.moving.transfer import Link
@@ -34,8 +33,11 @@ from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
 
 if TYPE_CHECKING:
+    from resilient.core.state.disk import checkpoint_catalog, checkpoint_reader
     from resilient.core.state.moving import format_5
 else:
+    checkpoint_catalog = on_demand.module("resilient.core.state.disk.checkpoint_catalog")
+    checkpoint_reader = on_demand.module("resilient.core.state.disk.checkpoint_reader")
     format_5 = on_demand.module("resilient.core.state.moving.format_5")
 
 
@@ -79,7 +81,11 @@ class Resumption:
             A registry that also knows the owners of the objects, and the completed restore.
         """
         context, rank_state = self._context, self._live.rank_state
-        point, group = context.resume_point, context.group()
+        point, group, directory = (
+            context.resume_point,
+            context.group(),
+            context.checkpoint_directory,
+        )
         self.loaded = 0, 0
         self._changes.clear()
         link = Link(None) if group is None else Link.of(group)
@@ -102,9 +108,11 @@ class Resumption:
             if registry.shards and not (restoration.is_divided_alike or durable.is_flat):
                 raise ConfigError(OTHER_DIVISION)
             shards = restoration.shards_to_read(durable.num_shards)
-            holdings.copies = copies_in(
-                LoadedParts("disk", self._stored().read(point.step, shards))
-            )
+            parts = [
+                checkpoint_reader.load(directory, point.step, shard, context.progress)
+                for shard in sorted(shards)
+            ]
+            holdings.copies = copies_in(LoadedParts("disk", parts))
         if point.may_lack_objects:
             holdings.copies |= {
                 label: partial(self._fit, registry, read)
@@ -151,13 +159,14 @@ class Resumption:
     def _error_of_checkpoint(self, lost: RecordsLost) -> Exception:
         """Return the error for a last checkpoint that was written after the loss of some nodes."""
         step, ranks = lost.request.step, describe(from_spans(lost.request.ranks))
+        directory = self._context.checkpoint_directory
         problem = f"the checkpoint of step {step} lacks the state of {ranks}"
         names = ", ".join(f'"{name}"' for name in lost.names)
         hint = (
             f"To continue with new values there, write job.mark_handled({names}) before "
             "job.protect()"
         )
-        if self._stored().has_older(step):
+        if any(older < step for older in checkpoint_catalog.steps_in(directory)):
             error = CheckpointCorrupt(f"{problem}. {hint}", step=step)
             error.is_on_disk = True
             return error
@@ -191,7 +200,7 @@ class Resumption:
         else:
             self.loaded = point.step, num_sections
             if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
-                data = self._stored().read_record(point.step, old)
+                data = checkpoint_reader.load_record(context.checkpoint_directory, point.step, old)
                 others = [data] if data else []
         if point.may_lack_objects:
             new_fields = live.rank_state.find_new_fields(snapshot)
@@ -220,13 +229,9 @@ class Resumption:
         context = self._context
         if context.resume_point.kind is not ResumeKind.DURABLE:
             return None
-        return self._stored().placement(context.resume_point.step)
-
-    def _stored(self) -> StoredCheckpoints:
-        """Return the checkpoints on disk, or raise `CheckpointMissing` if the job has none."""
-        if (stored := self._context.extensions.stored_checkpoints()) is None:
+        if not (directory := context.checkpoint_directory):
             raise CheckpointMissing("resuming from disk needs a checkpoint directory")
-        return stored
+        return checkpoint_reader.load_manifest(directory, context.resume_point.step).placement
 
     def _fit(self, registry: ProtectedObjects, read: Callable[[], Part]) -> Part:
         """Return a part of another script with the objects that this script protects."""
@@ -248,10 +253,12 @@ class Resumption:
             data = self._live.records.find(context.resume_point.version)
             data = data if data and _is_in(context.resume_point, data) else None
         if context.resume_point.kind is ResumeKind.DURABLE:
-            data = self._stored().read_record(step, context.rank)
-        elif data is None and context.stores_checkpoints:
+            data = checkpoint_reader.load_record(context.checkpoint_directory, step, context.rank)
+        elif data is None and context.checkpoint_directory:
             with suppress(CheckpointError):
-                data = self._stored().read_record(step, context.rank)
+                data = checkpoint_reader.load_record(
+                    context.checkpoint_directory, step, context.rank
+                )
         return data
 
 

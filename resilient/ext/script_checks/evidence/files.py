@@ -63,7 +63,7 @@ def store(directory: str, content: StoredSuspicions) -> None:
         OSError: the storage has failed.
     """
     from resilient import migration
-    from resilient.ext.storage.places import place_of
+    from resilient.core.places import place_of
 
     data, place = msgspec.json.encode(migration.with_version(content)), place_of(directory)
     if not place.has(name := f"{_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json"):
@@ -77,8 +77,8 @@ def read_stored(directory: str) -> list[StoredSuspicions]:
         CheckpointUnreadable: the storage has failed.
     """
     from resilient import migration
-    from resilient.ext.storage.checkpoint_files import storage_errors
-    from resilient.ext.storage.places import place_of
+    from resilient.core.places import place_of
+    from resilient.core.state.disk.checkpoint_files import storage_errors
 
     found = []
     with storage_errors(place := place_of(directory)):
@@ -90,7 +90,7 @@ def read_stored(directory: str) -> list[StoredSuspicions]:
 
 
 def remove_stored(directory: str) -> None:
-    from resilient.ext.storage.places import place_of
+    from resilient.core.places import place_of
 
     with suppress(OSError):
         place = place_of(directory)

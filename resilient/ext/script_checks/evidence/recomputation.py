@@ -42,6 +42,7 @@ from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.patches import around, patch
 from resilient.core.protocol import startup
 from resilient.core.protocol.model import ResumeKind, Suspicion
+from resilient.core.protocol.storage import MayPersist, StorageSettings
 from resilient.core.setup import repeated_saves
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.gather import gather_merged
@@ -57,7 +58,6 @@ from resilient.ext.script_checks.messages import (
     RecomputationPrecautions,
     RecomputationStage,
 )
-from resilient.ext.storage.messages import MayPersist, StorageSettings
 from resilient.ext.updates.loading import CODE
 from resilient.ext.updates.messages import UpdatePoint
 from resilient.notices import warn
@@ -220,7 +220,7 @@ class Evidence(CallExtension):
 
     def _request(self, known: _Knowledge) -> Recomputation:
         """Return the request to compute the restored step again. Collective."""
-        from resilient.ext.storage.checkpoint_catalog import steps_in
+        from resilient.core.state.disk.checkpoint_catalog import steps_in
 
         point = self._point
         place = self._place
@@ -248,7 +248,7 @@ class Evidence(CallExtension):
         running = self._running
         if self._finding is not None:
             self._leave(self._finding)
-        self._protected.after_checkpoint.append(self._store_in_background)
+        self._protected.context.after_disk_checkpoint.append(self._store_in_background)
         if running is None and self._is_open:
             suspicions.listen("recovery", self._note_late)
             for suspicion in self._own().suspicions[:1]:
@@ -455,7 +455,7 @@ class Evidence(CallExtension):
         suspicions.listen("recovery", None)
         self._skipped_saves.close()
         self._rank_state.flag = bool
-        self._protected.after_checkpoint.clear()
+        self._protected.context.after_disk_checkpoint.clear()
 
 
 def _list_of(found: tuple[Suspicion, ...]) -> str:

@@ -14,14 +14,13 @@ from torch import nn
 
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.storage import Persist
 from resilient.core.protocol.wire import SELF
 from resilient.core.state.copies import copier, memory_checkpoint
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
+from resilient.core.state.disk import checkpoint_reader
+from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.parts import Part
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.checkpoint_files import DiskRequest
-from resilient.ext.storage.messages import Persist
-from resilient.ext.storage.state import DiskSaver
 from resilient_run.core.helpers import peer_checkpoint
 from tests.components.state.writing import (
     checkpoint_step,
@@ -150,7 +149,7 @@ def num_written(job: Tuning, directory: Path) -> int:
     """Make a step and its checkpoint. Return how often the base was written for it."""
     job.train()
     before = bytes_written()
-    job.state.extensions[DiskSaver].persist_last(
+    job.state.disk.persist_last(
         Persist(SELF, job.step, job.state.sources.describe()[0]),
         DiskRequest(str(directory), keep=1),
     )

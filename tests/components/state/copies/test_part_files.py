@@ -20,9 +20,8 @@ from torch.distributed.tensor.placement_types import _StridedShard
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state.copies.part_files import PartImage, read_image
+from resilient.core.state.disk import checkpoint_reader
 from resilient.core.state.protect import Protected
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.state import DiskSaver
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state.test_reshard import Bits, bits, fsdp, fsdp_tp, join, net, train
@@ -50,9 +49,7 @@ def protect(directory: Path, mesh: Any, point: ResumePoint, **objects: Any) -> P
 
 def write_step_1(state: Protected, directory: Path) -> str:
     checkpoint_step(state, 1)
-    state.extensions[DiskSaver].survey(
-        1, lists=False
-    )  # rank 0 may still be removing unfinished checkpoints
+    state.disk.survey(1, lists=False)  # rank 0 may still be removing unfinished checkpoints
     persist(state, directory)
     dist.barrier()
     return str(step_dir(directory, 1))

@@ -18,6 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.storage import CheckpointOptions, StorageSettings
 from resilient.core.state.objects.optimizer_values import KnownNames, packages_of
 from resilient.core.state.objects.optimizers import KeptGradients
 from resilient.core.state.protect import Protected
@@ -25,7 +26,6 @@ from resilient.core.torch_private.tensors import local_tensor, tree_leaves
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import NanSettings
 from resilient.ext.nan.poison import PoisonCheck
-from resilient.ext.storage.messages import CheckpointOptions, StorageSettings
 from tests.components.ranks import run_ranks
 from tests.components.state.test_protect_sharded import BEGINNING, Entries, refusal, whole
 from tests.components.state.writing import (

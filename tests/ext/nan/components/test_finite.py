@@ -11,12 +11,12 @@ from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from resilient.core.state.protect import Protected
 from resilient.ext.nan import finite
 from resilient.ext.nan.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
 from resilient.ext.nan.messages import NanSettings, Poison
 from resilient.ext.nan.poison import PoisonCheck
-from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.components.state.writing import checkpoint_step, persist
 
 

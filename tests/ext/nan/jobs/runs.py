@@ -4,10 +4,10 @@ from pathlib import Path
 
 import torch
 
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.ext.storage.checkpoint_files import read_index
-from resilient.ext.storage.places import place_of
+from resilient.core.places import place_of
+from resilient.core.state.disk import checkpoint_reader
+from resilient.core.state.disk.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_files import read_index
 from tests.components.state.writing import step_dir
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch, Run, final_state

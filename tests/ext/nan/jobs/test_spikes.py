@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from tests.components.state.writing import step_dir
 from tests.ext.nan.jobs.runs import SCRIPT, assert_as_plain_torch, run_job, run_on_nodes
 from tests.jobs.recovery.harness import Launch

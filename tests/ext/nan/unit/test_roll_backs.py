@@ -15,8 +15,8 @@ from resilient.core.protocol.model import (
     Worker,
     WorkerReport,
 )
+from resilient.core.protocol.storage import Persisted, ScanCheckpoints
 from resilient.ext.nan.messages import NanInfo, NanPrecautions, Spike
-from resilient.ext.storage.messages import Persisted, ScanCheckpoints
 from resilient_run.ext.nan.messages import NanHistory
 from resilient_run.ext.storage.last_write import LastWrite
 from tests.support.configs import with_options

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from tests.ext.script_checks.jobs import late_effects_script
 from tests.ext.script_checks.jobs.evidence_script import ADVICE, plain_result
 from tests.jobs.launcher.harness import Launcher

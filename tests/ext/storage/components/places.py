@@ -5,9 +5,9 @@ import itertools
 import pytest
 import torch
 
-from resilient.ext.storage import checkpoint_reader, checkpoint_writer
-from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
-from resilient.ext.storage.places import Location, Place, place_of
+from resilient.core.places import Location, Place, place_of
+from resilient.core.state.disk import checkpoint_reader, checkpoint_writer
+from resilient.core.state.disk.checkpoint_files import DiskRequest, attempt_name
 from tests.components.state.writing import part_of
 from tests.ext.storage.components import mounted_bucket
 from tests.support.forms import slow

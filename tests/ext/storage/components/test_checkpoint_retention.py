@@ -7,19 +7,19 @@ import os
 
 import pytest
 
+from resilient.core.places import DiskPlace, place_of
 from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.storage import CheckpointOptions
 from resilient.core.state.copies.file_names import tensors_name
-from resilient.errors import CheckpointError, ConfigError
-from resilient.ext.storage import (
+from resilient.core.state.disk import (
     checkpoint_catalog,
     checkpoint_reader,
     checkpoint_retention,
     starts,
 )
-from resilient.ext.storage.checkpoint_catalog import find, folders_in, steps_in
-from resilient.ext.storage.checkpoint_files import INDEX
-from resilient.ext.storage.messages import CheckpointOptions
-from resilient.ext.storage.places import DiskPlace, place_of
+from resilient.core.state.disk.checkpoint_catalog import find, folders_in, steps_in
+from resilient.core.state.disk.checkpoint_files import INDEX
+from resilient.errors import CheckpointError, ConfigError
 from resilient_run.commands import tools
 from resilient_run.ext.storage import transfer
 from tests.ext.storage.components.places import (

@@ -26,11 +26,21 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
+from resilient.core.places import place_of
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.storage import Persist
 from resilient.core.protocol.wire import SELF
 from resilient.core.state.copies.file_names import manifest_name, metadata_name, tensors_name
 from resilient.core.state.copies.part_files import files_of, wrap
+from resilient.core.state.disk import (
+    checkpoint_folder,
+    checkpoint_reader,
+    checkpoint_retention,
+    checkpoint_writer,
+)
+from resilient.core.state.disk.checkpoint_files import LAST, DiskRequest, attempt_name, record_name
+from resilient.core.state.disk.checkpoint_folder import NewFolder
 from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Placement
 from resilient.core.state.parts import Part, as_part
@@ -38,16 +48,6 @@ from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.core.stderr import say
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
-from resilient.ext.storage import (
-    checkpoint_folder,
-    checkpoint_reader,
-    checkpoint_retention,
-    checkpoint_writer,
-)
-from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name, record_name
-from resilient.ext.storage.checkpoint_folder import NewFolder
-from resilient.ext.storage.messages import Persist
-from resilient.ext.storage.places import place_of
 from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
 from tests.components.state.writing import (
@@ -473,7 +473,7 @@ def test_the_search_finds_what_unpickles(line):
 
 WRITER = """
 import sys, torch
-from resilient.ext.storage import checkpoint_writer
+from resilient.core.state.disk import checkpoint_writer
 from tests.components.state.writing import part_of
 torch.set_num_threads(1)
 directory, start = sys.argv[1], int(sys.argv[2])

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from resilient.core.places import fence, place_of
+from resilient.core.protocol.storage import CheckpointOptions
+from resilient.core.state.disk import checkpoint_writer
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from resilient.errors import ConfigError
-from resilient.ext.storage import checkpoint_writer
-from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.ext.storage.messages import CheckpointOptions
-from resilient.ext.storage.places import fence, place_of
 from resilient_run.core.network import names
 from resilient_run.ext.storage import claims, transfer
 from resilient_run.ext.storage.claims import (

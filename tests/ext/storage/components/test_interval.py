@@ -2,8 +2,12 @@
 
 import pytest
 
+from resilient.core.protocol.disk_interval import (
+    disk_interval_s,
+    is_time_for_disk,
+    time_between_faults_s,
+)
 from resilient.core.protocol.setbacks import CopyInterval, Setbacks
-from resilient.ext.storage.interval import disk_interval_s, is_time_for_disk, time_between_faults_s
 
 HOUR = 3600
 

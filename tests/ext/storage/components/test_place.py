@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 import fsspec
 import pytest
 
+from resilient.core.places import bucket, parts, place_of
+from resilient.core.places.place import MAX_REQUESTS, try_out
+from resilient.core.state.disk import checkpoint_reader
 from resilient.errors import CheckpointUnreadable
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.places import bucket, parts, place_of
-from resilient.ext.storage.places.place import MAX_REQUESTS, try_out
 from tests.ext.storage.components.places import KINDS, make_place, save, value_in
 from tests.support.waiting import wait_until
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from resilient.core.places import place_of
 from resilient.core.state.copies.file_names import tensors_name
+from resilient.core.state.disk.checkpoint_catalog import find, steps_in
 from resilient.errors import ConfigError
-from resilient.ext.storage.checkpoint_catalog import find, steps_in
-from resilient.ext.storage.places import place_of
 from resilient_run.commands import run as run_command
 from resilient_run.commands import tools
 from resilient_run.options import read_values

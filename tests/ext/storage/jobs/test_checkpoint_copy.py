@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.places import Place, place_of
+from resilient.core.protocol.storage import GIVEN_UP, CheckpointOptions
 from resilient.core.state.copies.file_names import tensors_name
+from resilient.core.state.disk import checkpoint_reader, checkpoint_retention
+from resilient.core.state.disk.checkpoint_catalog import find, folders_in, steps_in
+from resilient.core.state.disk.checkpoint_files import INDEX
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.ext.storage import checkpoint_reader, checkpoint_retention
-from resilient.ext.storage.checkpoint_catalog import find, folders_in, steps_in
-from resilient.ext.storage.checkpoint_files import INDEX
-from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
-from resilient.ext.storage.places import Place, place_of
 from resilient_run.commands import tools
 from resilient_run.ext.storage import transfer
 from resilient_run.report.journal import find_journal, read_journal

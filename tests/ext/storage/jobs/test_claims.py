@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import pytest
 
-from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.ext.storage.places import place_of
+from resilient.core.places import place_of
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.ext.storage.components.places import content_of
 from tests.jobs.launcher.harness import descendants_of

@@ -14,8 +14,8 @@ import pytest
 
 from resilient.core import stderr
 from resilient.core.protocol.model import Config
-from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.ext.storage.checkpoint_reader import load_record
+from resilient.core.state.disk.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_reader import load_record
 from resilient_run.core.journal.lines import VERSION, Header
 from resilient_run.core.journal.writer import JournalWriter
 from resilient_run.report.journal import read_journal

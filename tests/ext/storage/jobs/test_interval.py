@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from resilient_run.commands.tools import main
 from tests.ext.storage.jobs.test_writer import writer_of
 from tests.jobs.recovery.harness import assert_same_state, at_gate, open_gate

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from resilient_run.core.helpers.writer_process import TITLE
 from resilient_run.core.workers.writer import MAX_ATTEMPTS, SUBMITTED_SILENCE_S
 from tests.components.state.writing import scan

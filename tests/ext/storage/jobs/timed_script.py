@@ -12,9 +12,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.core.loop import checkpoints
+from resilient.core.loop import checkpoints, disk_trigger
 from resilient.core.protocol.node_memory.images import NodeMemory
-from resilient.ext.storage import disk_trigger
 from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()

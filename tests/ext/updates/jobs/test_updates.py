@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from resilient_run.commands import tools
 from resilient_run.core.threads import in_thread
 from resilient_run.report.history import History

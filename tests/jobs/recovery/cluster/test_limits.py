@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from resilient.core.host_memory import memory_cgroups
-from resilient.ext.storage import checkpoint_reader
+from resilient.core.state.disk import checkpoint_reader
 from tests.components.state.writing import scan
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until

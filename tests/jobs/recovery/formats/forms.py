@@ -16,7 +16,7 @@ from resilient.migration import FORMAT_VERSION
 PATH = Path(__file__).parent / "testdata" / f"format-{FORMAT_VERSION}" / "forms.txt"
 
 STORED_TYPES = {
-    "ext.storage.checkpoint_files": ["FileIndex"],
+    "core.state.disk.checkpoint_files": ["FileIndex"],
     "core.state.manifest": ["Manifest", "Metadata"],
     "core.state.small_state.record": ["RankRecord"],
     "core.data.beside.passes": ["_SavedPass"],

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, SIGKILL_STATUS
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from tests.jobs.recovery.documents.test_examples import blocks_of, run_command
 from tests.jobs.recovery.large.runs import (
     FAULTS,

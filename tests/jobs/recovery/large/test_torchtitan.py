@@ -13,7 +13,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from resilient.adapter import ConfigError
 from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, SIGKILL_STATUS
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from tests.gpu import IS_EMULATED
 from tests.jobs.recovery.harness import Run
 from tests.jobs.recovery.large.runs import (

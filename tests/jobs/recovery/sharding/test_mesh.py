@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from resilient.ext.storage.checkpoint_catalog import summaries
-from resilient.ext.storage.checkpoint_files import check_files
+from resilient.core.state.disk.checkpoint_catalog import summaries
+from resilient.core.state.disk.checkpoint_files import check_files
 from resilient_run.core.helpers.writer_process import TITLE
 from resilient_run.ext.machines.speed.slow_ranks import NUM_STEPS
 from tests.components.devices.mesh_results import (

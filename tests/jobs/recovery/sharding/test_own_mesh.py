@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.checkpoint_files import read_index
-from resilient.ext.storage.places import place_of
+from resilient.core.places import place_of
+from resilient.core.state.disk import checkpoint_reader
+from resilient.core.state.disk.checkpoint_files import read_index
 from resilient_run.commands.export import export
 from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import Run, final_state

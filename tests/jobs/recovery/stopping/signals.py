@@ -22,7 +22,7 @@ from msgspec import convert
 
 from resilient.core.protocol.model import Copies
 from resilient.core.protocol.resume_point import alone, newest_step
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.core.state.disk.checkpoint_catalog import steps_in
 from tests.components.rendezvous.etcd.etcd_server import EtcdCluster
 from tests.jobs.launcher.harness import Launcher, Run, children_of, descendants_of, is_alive
 from tests.support.step_gate import STRIDE, StepGate

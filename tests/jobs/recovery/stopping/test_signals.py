@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.ext.storage import checkpoint_reader
+from resilient.core.state.disk import checkpoint_reader
 from resilient_run.core.zygote import scratch
 from tests.jobs.recovery.harness import final_state, flatten
 from tests.jobs.recovery.stopping.signals import (

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from resilient.core.state.copies.part_files import header_bytes
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.checkpoint_catalog import complete_versions, steps_in
-from resilient.ext.storage.checkpoint_files import INDEX, record_name
+from resilient.core.state.disk import checkpoint_reader
+from resilient.core.state.disk.checkpoint_catalog import complete_versions, steps_in
+from resilient.core.state.disk.checkpoint_files import INDEX, record_name
 from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import (
     Launch,

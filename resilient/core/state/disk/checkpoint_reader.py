@@ -16,6 +16,8 @@ from typing import Any, BinaryIO
 import torch
 
 from resilient import migration
+from resilient.core.places import Location, Place, place_of
+from resilient.core.protocol.storage import CheckpointOptions, checkpoint_name
 from resilient.core.state.copies.file_names import manifest_name, metadata_name
 from resilient.core.state.copies.part_files import (
     LENGTH_BYTES,
@@ -23,6 +25,18 @@ from resilient.core.state.copies.part_files import (
     decode_manifest,
     header_bytes,
     unwrap,
+)
+from resilient.core.state.disk.checkpoint_catalog import checkpoints_in, find
+from resilient.core.state.disk.checkpoint_files import (
+    FileChecksum,
+    FileIndex,
+    check_files,
+    compare,
+    read_checked,
+    read_index,
+    reading,
+    record_name,
+    size_of,
 )
 from resilient.core.state.encoding import Node, decode
 from resilient.core.state.manifest import Manifest, Metadata
@@ -34,20 +48,6 @@ from resilient.errors import (
     CheckpointMissing,
     UnsupportedFormat,
 )
-from resilient.ext.storage.checkpoint_catalog import checkpoints_in, find
-from resilient.ext.storage.checkpoint_files import (
-    FileChecksum,
-    FileIndex,
-    check_files,
-    compare,
-    read_checked,
-    read_index,
-    reading,
-    record_name,
-    size_of,
-)
-from resilient.ext.storage.messages import CheckpointOptions, checkpoint_name
-from resilient.ext.storage.places import Location, Place, place_of
 
 # ---------------------------------------------------------------- finding
 

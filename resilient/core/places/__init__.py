@@ -3,8 +3,8 @@ Begin to read at place.py."""
 
 import os
 
-from resilient.ext.storage.places.disk import DiskPlace
-from resilient.ext.storage.places.place import Place
+from resilient.core.places.disk import DiskPlace
+from resilient.core.places.place import Place
 
 __all__ = ["DiskPlace", "Location", "Place", "is_url", "place_of"]
 
@@ -23,6 +23,6 @@ def place_of(location: Location) -> Place:
     text = os.fspath(location).removeprefix("file://")
     if not is_url(text):
         return DiskPlace(os.path.abspath(text))
-    from resilient.ext.storage.places.bucket import BucketPlace
+    from resilient.core.places.bucket import BucketPlace
 
     return BucketPlace(text.rstrip("/"))

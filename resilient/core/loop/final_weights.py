@@ -18,28 +18,25 @@ from typing import Any
 
 from torch import nn
 
-from resilient.core.loop.call import TrainCall
-from resilient.core.loop.extension import CallExtension, Objects
-from resilient.core.loop.steps import StepPhase
+from resilient.core.loop.context import ProcessContext
+from resilient.core.loop.steps import StepPhase, Steps
 from resilient.core.patches import around, patch
 from resilient.core.state.watch import WriteWatch
 from resilient.errors import ConfigError, Interrupted
 
 
-class FinalWeights(CallExtension):
-    """The result of one call of the train function. Without a checkpoint directory, nothing is set
-    aside."""
+class FinalWeights:
+    """The result of one call of the train function, in a job with a checkpoint directory."""
 
-    def __init__(self, call: TrainCall) -> None:
-        self._context, self._protected = call.context, call.context.protected
+    def __init__(self, context: ProcessContext, steps: Steps) -> None:
+        self._context, self._protected, self._steps = context, context.protected, steps
         self._result = self._protected.result
-        self._steps, self._epochs = call.steps, call.epochs
         self._loop_ended_at = -1  # the step after which the newest loop has ended
         self._loads: dict[int, int] = {}  # the first step with a load, by its place in the script
         self._at_error: tuple[int, WriteWatch] | None = None  # see `lose_loop`
         self._undo = ExitStack()
 
-    def before_loop(self, objects: Objects) -> None:
+    def watch_loads(self) -> None:
         """Notice the calls of `load_state_dict` until `close`.
 
         A hook of the model itself would also get into its copies, and into pickles of it.
@@ -86,9 +83,11 @@ class FinalWeights(CallExtension):
         return any(id(param) in trained for param in module.parameters())
 
     def end_loop(self, *, is_sure: bool) -> None:
-        """Set the state aside, because the code after the loop may overwrite it."""
-        if self._epochs.is_in_epoch:
-            self._steps.end_batches()
+        """Set the state aside, because the code after the loop may overwrite it.
+
+        Args:
+            is_sure: False: the script has left the loop, perhaps after it has loaded other weights.
+        """
         self._loop_ended_at = self._steps.step
         self._keep(is_sure=is_sure)
 
@@ -98,7 +97,7 @@ class FinalWeights(CallExtension):
         Most errors lead to a recovery, which a copy would delay.
         """
         steps, registry = self._steps, self._protected.registry
-        if self._is_open() and registry and self._protected.context.stores_checkpoints:
+        if self._is_open() and registry:
             # After an abort, or if the device is lost, no checkpoint follows.
             with suppress(Interrupted, ConfigError, RuntimeError):
                 steps.check()
@@ -114,7 +113,7 @@ class FinalWeights(CallExtension):
         self._steps.votes.settle()
         self._result.keep(is_committed=not self._is_open(), is_sure=is_sure)
 
-    def begin_return(self, *, is_stopped: bool) -> None:
+    def begin_return(self) -> None:
         """Let the last checkpoint take the result, because the train function has returned."""
         if self._result.is_overwritten():
             # The restored state lacks these weights, so the code after the loop must run again.

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, FileStatus, Place
+from resilient.core.places.place import MAX_WHOLE_BYTES, FileStatus, Place
 
 _UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EXDEV, errno.EINVAL, errno.EMFILE)
 """The errors with which file systems refuse an operation that they lack. gcsfuse gives the last one

@@ -7,8 +7,8 @@ write, because they may wake up before their agent does.
 This module does not import torch.
 """
 
+from resilient.core.places import Location, place_of
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import Location, place_of
 
 CLAIMS = ".claims"
 """The directory beside the checkpoints that says which job uses them."""

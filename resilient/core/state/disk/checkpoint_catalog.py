@@ -19,8 +19,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from resilient import migration
-from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
-from resilient.ext.storage.checkpoint_files import (
+from resilient.core.places import Location, Place, place_of
+from resilient.core.protocol.storage import checkpoint_name
+from resilient.core.state.disk.checkpoint_files import (
     FOLDER,
     HIDDEN,
     INDEX,
@@ -30,8 +31,7 @@ from resilient.ext.storage.checkpoint_files import (
     read_index,
     storage_errors,
 )
-from resilient.ext.storage.messages import checkpoint_name
-from resilient.ext.storage.places import Location, Place, place_of
+from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
 
 UNFINISHED = ".unfinished"
 """In a folder, the directory through which its writers speak to each other."""

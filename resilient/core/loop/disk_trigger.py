@@ -9,60 +9,55 @@ The time counts from the beginning of the newest checkpoint. Each node notes thi
 memory, which outlives the ranks. After a recovery, the ranks exchange these notes, and decide
 together. They also do so at each check of `--verify-every`, because only its steps may be written.
 
-interval.py has the pure rules: `disk_interval_s` and `is_time_for_disk`.
+protocol/disk_interval.py has the pure rules: `disk_interval_s` and `is_time_for_disk`.
 """
 
 import time
 
 from resilient.core.devices.generation import GenerationContext
-from resilient.core.loop.checkpoints import DiskCheckpoints
 from resilient.core.loop.context import ProcessContext
-from resilient.core.loop.steps import Steps
-from resilient.ext.storage.interval import disk_interval_s, is_time_for_disk, time_between_faults_s
-from resilient.ext.storage.messages import MayPersist, StoragePoint, StorageSettings
-from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSaver, DiskSurvey
-from resilient.ext.storage.turns import DiskTurn, disk_cost_ns
+from resilient.core.loop.votes import Votes
+from resilient.core.protocol.disk_interval import (
+    disk_interval_s,
+    is_time_for_disk,
+    time_between_faults_s,
+)
+from resilient.core.protocol.node_memory.disk_turns import DiskTurn, disk_cost_ns
+from resilient.core.protocol.storage import ClaimStatus, MayPersist, StoragePoint, StorageSettings
+from resilient.core.state.committed_step.disk import WRITE_TIMEOUT_S, DiskSurvey
 from resilient.notices import warn
 
 _POLL_S = 0.1
 
 
-class DiskTrigger(DiskCheckpoints):
+class DiskTrigger:
     """The checkpoints on disk in one call of the train function."""
 
     def __init__(
-        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
+        self, context: ProcessContext, generation_context: GenerationContext, votes: Votes
     ) -> None:
-        self._context, self._generation_context, self._steps = context, generation_context, steps
-        self._protected, self._options = (
-            context.protected,
-            StorageSettings.of(context.settings).checkpoints,
-        )
+        self._context, self._generation_context, self._votes = context, generation_context, votes
+        options, saver = StorageSettings.of(context.settings).checkpoints, context.protected.disk
+        assert options is not None and saver is not None
+        self._protected, self._options, self._saver = context.protected, options, saver
         self._considered_step = self._written_step = -1
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0
         self._is_open = False  # the ranks have not voted for the checkpoint of `_written_step`
-        self._saver = self._protected.extensions[DiskSaver]
         # The newest checkpoint lacks a section, or it is time, or a node was preempted.
-        is_regular = self._options is not None and self._options.is_regular
-        self._is_overdue = (
-            is_regular and StoragePoint.of(generation_context.resume_point).is_overdue
-        )
+        point = generation_context.resume_point
+        self._is_overdue = options.is_regular and StoragePoint.of(point).is_overdue
         self._timer: _Timer | None = None  # None: only steps count
-        self._only_every = 0
+        self._only_every = 0  # only multiples of this number may be written. 0: any step
 
-    def begin_training(self, *, only_every: int) -> None:
-        """Begin to look at the time, after the state was restored.
-
-        Args:
-            only_every: only multiples of this number of steps may be written. 0: any step.
-        """
-        options, self._only_every = self._options, only_every
-        if options is None or options.every_s == 0:
+    def begin_training(self) -> None:
+        """Begin to measure the time, after the state was restored."""
+        options, self._only_every = self._options, self._protected.context.verify_every
+        if options.every_s == 0:
             return
         self._timer = _Timer(self._context, self._generation_context, options.every_s)
-        if not only_every and self._generation_context.world_size > 1:
-            self._steps.votes.request = self._at_vote
+        if not self._only_every and self._generation_context.world_size > 1:
+            self._votes.request = self._at_vote
 
     def _at_vote(self, was_requested: bool) -> bool:
         """Take the request of the vote before, and return whether this rank makes one now."""
@@ -76,14 +71,13 @@ class DiskTrigger(DiskCheckpoints):
         )
 
     def before_step_end(self) -> None:
-        """Look at the time if this is the only rank, which casts no votes."""
+        """Check the claim to the directory. A single rank casts no votes, so it asks here."""
+        self._context.client.notice(ClaimStatus).check()
         if self._timer and not self._only_every and self._generation_context.world_size == 1:
             self._is_overdue |= self._timer.asks(num_ahead=1, is_granted=self._is_overdue)
 
     def is_due(self, step: int) -> bool:
         """Return whether `begin` may write this step. It is the same on all ranks."""
-        if self._options is None:
-            return False
         is_checked = (
             self._timer is not None and self._only_every > 0 and step % self._only_every == 0
         )
@@ -91,6 +85,12 @@ class DiskTrigger(DiskCheckpoints):
         return is_regular or is_checked or self._is_overdue
 
     def begin(self, step: int, *, is_needed: bool, replaces: bool) -> bool:
+        """Prepare to write the state that was just read, and return whether it is time. Collective.
+
+        Args:
+            is_needed: write the step before the training goes on, unless the disk has it.
+            replaces: the state takes the place of one for which the ranks have not voted.
+        """
         if replaces and step == self._written_step:
             self._persist(step)
         elif step != self._considered_step:
@@ -102,6 +102,7 @@ class DiskTrigger(DiskCheckpoints):
         return self._is_open
 
     def confirm(self) -> None:
+        """Write what `begin` has prepared. A second call does nothing."""
         if self._is_open:
             self._is_open, began_ns = False, time.monotonic_ns()
             self._saver.complete()
@@ -112,9 +113,8 @@ class DiskTrigger(DiskCheckpoints):
 
     def _write_if_due(self, step: int) -> None:
         """Begin to write the step if it is time, or if the newest one that was due is missing."""
-        assert self._options is not None
         self._considered_step, newest_due = step, self._options.newest_regular(step)
-        is_regular = 0 < step == newest_due and self._steps.has_stepped
+        is_regular = 0 < step == newest_due and self._protected.live.num_steps > 0
         if self._timer is not None:
             newest_due = max(newest_due, self._newest_timed(self._timer, step))
         is_due = is_regular or self._is_overdue
@@ -141,13 +141,13 @@ class DiskTrigger(DiskCheckpoints):
         """Find out whether a checkpoint can begin. Collective."""
         survey = self._saver.survey(step, lists=not is_due)
         # The next checkpoint makes up for any other step, but not for one that is to be kept.
-        waits = self._options is not None and self._options.keeps(step)
+        waits = self._options.keeps(step)
         for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
             if not survey.is_busy:
                 break
             self._protected.progress()
             time.sleep(_POLL_S)
-            self._steps.check()
+            self._context.check(self._generation_context.generation)
             survey = self._saver.survey(step, lists=not is_due)
         if is_regular and survey.is_busy and self._generation_context.rank == 0:
             warn(
@@ -159,12 +159,8 @@ class DiskTrigger(DiskCheckpoints):
     def _persist(self, step: int, *, waits: bool = False) -> None:
         self._is_open = True
         options, self._written_step, began_ns = self._options, step, time.monotonic_ns()
-        if options is not None and self._context.client.notice(MayPersist).allowed:
-            self._saver.persist(
-                keep=options.keep,
-                keep_every=options.keep_every,
-                waits=waits,
-            )
+        if self._context.client.notice(MayPersist).allowed:
+            self._saver.persist(keep=options.keep, keep_every=options.keep_every, waits=waits)
         if self._timer is not None:
             self._timer.note(DiskTurn(step, began_ns, time.monotonic_ns() - began_ns))
 

@@ -8,10 +8,11 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from resilient.core.places import Place
+from resilient.core.protocol.storage import checkpoint_name
 from resilient.core.state.copies.file_names import METADATA
-from resilient.errors import CheckpointCorrupt, CheckpointError
-from resilient.ext.storage import checkpoint_retention
-from resilient.ext.storage.checkpoint_catalog import (
+from resilient.core.state.disk import checkpoint_retention
+from resilient.core.state.disk.checkpoint_catalog import (
     UNFINISHED,
     Folder,
     FolderStatus,
@@ -19,7 +20,7 @@ from resilient.ext.storage.checkpoint_catalog import (
     folders_in,
     published,
 )
-from resilient.ext.storage.checkpoint_files import (
+from resilient.core.state.disk.checkpoint_files import (
     HIDDEN,
     INDEX,
     FileIndex,
@@ -28,8 +29,7 @@ from resilient.ext.storage.checkpoint_files import (
     check_sizes,
     measure,
 )
-from resilient.ext.storage.messages import checkpoint_name
-from resilient.ext.storage.places import Place
+from resilient.errors import CheckpointCorrupt, CheckpointError
 
 SIGN_EVERY_S = 10.0
 """The time between two signs of life of a writer."""

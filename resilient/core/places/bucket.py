@@ -15,14 +15,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
-from resilient.core.transient_errors import transient_cause_of
-from resilient.ext.storage.places import parts
-from resilient.ext.storage.places.place import (
+from resilient.core.places import parts
+from resilient.core.places.place import (
     MAX_REQUESTS,
     MAX_WHOLE_BYTES,
     FileStatus,
     Place,
 )
+from resilient.core.transient_errors import transient_cause_of
 
 _MAX_CONNECTIONS = 5 * MAX_REQUESTS
 """Enough for the parts of the files that a copy sends at once, and for the signs of life."""

@@ -22,13 +22,13 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
+from resilient.core.places import Location, Place, fence, place_of
+from resilient.core.protocol.storage import checkpoint_name
 from resilient.core.protocol.wire import FROZEN
 from resilient.core.state.copies.part_files import Piece, chunks_of, files_of, wrap
-from resilient.core.state.parts import Part
-from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
-from resilient.ext.storage import checkpoint_retention
-from resilient.ext.storage.checkpoint_catalog import FolderStatus, folders_in, is_superseded
-from resilient.ext.storage.checkpoint_files import (
+from resilient.core.state.disk import checkpoint_retention
+from resilient.core.state.disk.checkpoint_catalog import FolderStatus, folders_in, is_superseded
+from resilient.core.state.disk.checkpoint_files import (
     HIDDEN,
     INDEX,
     LAST,
@@ -41,9 +41,9 @@ from resilient.ext.storage.checkpoint_files import (
     reading,
     record_name,
 )
-from resilient.ext.storage.checkpoint_folder import SIGN_EVERY_S, NewFolder
-from resilient.ext.storage.messages import checkpoint_name
-from resilient.ext.storage.places import Location, Place, fence, place_of
+from resilient.core.state.disk.checkpoint_folder import SIGN_EVERY_S, NewFolder
+from resilient.core.state.parts import Part
+from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
 from resilient.migration import FORMAT_VERSION
 
 RANKS_TIMEOUT_S = 3 * SIGN_EVERY_S

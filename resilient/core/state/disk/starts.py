@@ -9,20 +9,20 @@ They would otherwise be taken for the progress of this job.
 from contextlib import suppress
 
 from resilient.core.protocol.model import ResumePoint
-from resilient.core.state.copies.file_names import manifest_name
-from resilient.core.stderr import say
-from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
-from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
-from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
-from resilient.ext.storage.checkpoint_files import INDEX, storage_errors
-from resilient.ext.storage.messages import (
+from resilient.core.protocol.storage import (
     GIVEN_UP,
+    REQUEST_PREFIX,
     RESUMED_FROM,
     CheckpointOptions,
     StoragePoint,
     checkpoint_name,
 )
-from resilient.ext.storage.names import REQUEST_PREFIX
+from resilient.core.state.copies.file_names import manifest_name
+from resilient.core.state.disk import checkpoint_catalog, checkpoint_retention
+from resilient.core.state.disk.checkpoint_catalog import FolderStatus, steps_in
+from resilient.core.state.disk.checkpoint_files import INDEX, storage_errors
+from resilient.core.stderr import say
+from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 
 MAX_LISTED = 10
 """The largest number of steps that one line lists."""

@@ -23,7 +23,7 @@ from resilient.core.protocol.steps import (
 from resilient.errors import CheckpointUnreadable, ConfigError
 
 if TYPE_CHECKING:
-    from resilient.ext.storage.places import Place
+    from resilient.core.places import Place
 
 
 GIVEN_UP = ".given-up-after"
@@ -34,6 +34,10 @@ until the bucket has given up its newer checkpoints, too."""
 RESUMED_FROM = ".resumed-from"
 """A file in the checkpoint directory that names the command which has gone back to an older
 checkpoint. A scheduler repeats this command after a stop, and the job must not go back again."""
+
+
+REQUEST_PREFIX = ".roll-back-"
+"""Begins the names of the files beside the checkpoints that ask a job to go back."""
 
 
 class CheckpointOptions(msgspec.Struct, frozen=True):
@@ -80,7 +84,7 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
 
     @property
     def place(self) -> Place:
-        from resilient.ext.storage.places import place_of  # every job imports this module
+        from resilient.core.places import place_of  # every job imports this module
 
         return place_of(self.directory)
 

@@ -18,8 +18,9 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from resilient.errors import CheckpointError, UnsupportedFormat
-from resilient.ext.storage.checkpoint_catalog import (
+from resilient.core.places import Location, Place, place_of
+from resilient.core.protocol.storage import checkpoint_name
+from resilient.core.state.disk.checkpoint_catalog import (
     KEEP,
     SET_ASIDE,
     UNFINISHED,
@@ -28,9 +29,8 @@ from resilient.ext.storage.checkpoint_catalog import (
     folders_in,
     published,
 )
-from resilient.ext.storage.checkpoint_files import FOLDER, INDEX, read_index
-from resilient.ext.storage.messages import checkpoint_name
-from resilient.ext.storage.places import Location, Place, place_of
+from resilient.core.state.disk.checkpoint_files import FOLDER, INDEX, read_index
+from resilient.errors import CheckpointError, UnsupportedFormat
 
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
 _REMOVING = ".removing-"

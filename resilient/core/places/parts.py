@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import Any
 
-from resilient.ext.storage.places.place import MAX_REQUESTS
+from resilient.core.places.place import MAX_REQUESTS
 
 PART_BYTES = 8 << 20
 MAX_PARTS = 10_000  # the limit of S3

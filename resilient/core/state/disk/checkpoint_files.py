@@ -22,6 +22,8 @@ import msgspec
 import xxhash
 
 from resilient import migration
+from resilient.core.places import Place
+from resilient.core.places.place import MAX_WHOLE_BYTES, blocks_of
 from resilient.core.state.copies.file_names import (
     METADATA,
     manifest_name,
@@ -34,8 +36,6 @@ from resilient.errors import (
     CheckpointUnreadable,
     UnsupportedFormat,
 )
-from resilient.ext.storage.places import Place
-from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, blocks_of
 
 INDEX = "index.json"
 

@@ -5,24 +5,26 @@ checkpoint_writer.py writes the files, and checkpoint_reader.py reads them for a
 
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from resilient.core.places import fence
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.storage import Persist
+from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.committed_step.memory import MemorySaver
+from resilient.core.state.committed_step.sources import Sources
+from resilient.core.state.disk import checkpoint_retention, checkpoint_writer
+from resilient.core.state.disk.checkpoint_catalog import checkpoints_in, is_superseded
+from resilient.core.state.disk.checkpoint_files import DiskRequest, attempt_name
 from resilient.core.state.encoding import encode
-from resilient.core.state.extension import StateExtension, StoredCheckpoints, objection_of
-from resilient.core.state.manifest import Placement
+from resilient.core.state.extension import objection_of
 from resilient.core.state.parts import Part
-from resilient.core.state.protect import Protected
 from resilient.core.state.small_state.record import outline_of
 from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
-from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
-from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded, steps_in
-from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
-from resilient.ext.storage.messages import Persist
-from resilient.ext.storage.places import fence
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""
@@ -42,48 +44,36 @@ class DiskSurvey(NamedTuple):
     newest_step: int
 
 
-class DiskSaver(StateExtension):
-    """The share of this rank in the checkpoints on disk. This is also `StoredCheckpoints`.
+class DiskSaver:
+    """The share of this rank in the checkpoints on disk.
+
+    Each rank leaves its small state in the directory, for the rank that writes a checkpoint.
 
     Attributes:
-        directory: has the checkpoints. Each rank also leaves its small state there, for the rank
-            that writes a checkpoint.
         start_id: a number that all ranks of this start of the job have, and no other start.
     """
 
-    def __init__(self, protected: Protected, directory: str) -> None:
-        self._context, self._live = protected.context, protected.live
-        self._memory, self._sources = protected.memory, protected.sources
-        self._extensions = protected.extensions
-        self._records, self.directory = protected.records, directory
+    def __init__(
+        self, context: RankContext, live: LiveState, memory: MemorySaver, sources: Sources
+    ) -> None:
+        self._context, self._live, self._memory, self._sources = context, live, memory, sources
+        self._extensions, self._records = context.extensions, live.records
         self.start_id = 0
-        self._after_checkpoint = protected.after_checkpoint
         self._uncopied: list[DiskRequest] = []  # see `complete`
 
-    # ------------------------------------------------------------ reading
-
-    def stored_checkpoints(self) -> StoredCheckpoints:
-        return self
-
-    def placement(self, step: int) -> Placement:
-        return checkpoint_reader.load_manifest(self.directory, step).placement
-
-    def read(self, step: int, shards: Set[int]) -> list[Part]:
-        progress = self._context.progress
-        return [
-            checkpoint_reader.load(self.directory, step, shard, progress)
-            for shard in sorted(shards)
-        ]
-
-    def read_record(self, step: int, rank: int) -> bytes | None:
-        return checkpoint_reader.load_record(self.directory, step, rank)
-
-    def has_older(self, step: int) -> bool:
-        return any(older < step for older in steps_in(self.directory))
+    @property
+    def directory(self) -> str:
+        return self._context.checkpoint_directory
 
     # ------------------------------------------------------------ the records of this rank
 
     def leave_records(self, in_memory: Sequence[int], loaded: tuple[int, int]) -> None:
+        """Write the records of this rank, because another rank may write their checkpoint.
+
+        Args:
+            in_memory: the steps of the memory checkpoints that may become this checkpoint.
+            loaded: the step and the number of sections of a checkpoint that is known to be there.
+        """
         for step, records in self._records.newest_records(in_memory):
             needed = {number: data for number, data in records.items() if (step, number) > loaded}
             if not self._write_records(step, needed):
@@ -127,8 +117,8 @@ class DiskSaver(StateExtension):
         """Whether this rank publishes the complete checkpoints."""
         return 0 in self._shards
 
-    def divided(self, resume_point: ResumePoint) -> None:
-        """Remove the files that are no longer valid."""
+    def remove_stale_files(self, resume_point: ResumePoint) -> None:
+        """Remove the files that a restore to this resume point has made invalid."""
         context = self._context
         if resume_point.kind is ResumeKind.MEMORY:
             checkpoint_writer.forget_records(self.directory, context.rank, resume_point.step)
@@ -195,7 +185,7 @@ class DiskSaver(StateExtension):
         self._write_record_in_background(step)
         for request in uncopied:
             self._write_without_copy(request, step)
-        for call in self._after_checkpoint:
+        for call in self._context.after_disk_checkpoint:
             call()
 
     def persist_last(

@@ -3,54 +3,46 @@
 from collections.abc import Iterable
 from contextlib import suppress
 
-from msgspec.structs import replace
-
 from resilient.core.loop.context import ProcessContext
-from resilient.core.process import failure
+from resilient.core.places import fence
 from resilient.core.process.agent_client import Order
-from resilient.core.process.extension import Failure, WorkerExtension
-from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
-from resilient.core.protocol.model import ErrorInfo, ResumeKind
+from resilient.core.protocol.model import ResumeKind
+from resilient.core.protocol.node_memory.disk_turns import DiskTurn
 from resilient.core.protocol.node_memory.loose import RECEIVED
-from resilient.core.state.small_state.record import by_sections, outline_of
-from resilient.core.transient_errors import transient_cause_of
-from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.ext.storage import checkpoint_writer, starts
-from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
-from resilient.ext.storage.checkpoint_reader import step_to_resume
-from resilient.ext.storage.messages import (
-    BadCheckpoint,
+from resilient.core.protocol.storage import (
     BadCopy,
-    CheckpointOptions,
     ClaimStatus,
     LeaveRandom,
     Persist,
     Persisted,
     ScanCheckpoints,
-    StorageInfo,
+    StorageSettings,
 )
-from resilient.ext.storage.places import fence
-from resilient.ext.storage.state import DiskSaver
-from resilient.ext.storage.turns import DiskTurn
+from resilient.core.state.disk import checkpoint_writer, starts
+from resilient.core.state.disk.checkpoint_files import LAST, DiskRequest, attempt_name
+from resilient.core.state.disk.checkpoint_reader import step_to_resume
+from resilient.core.state.small_state.record import by_sections, outline_of
+from resilient.core.transient_errors import transient_cause_of
+from resilient.errors import CheckpointError, ConfigError
 
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
 _POLL_S = 0.002
 
 
-class StorageWorker(WorkerExtension):
-    def __init__(self, context: ProcessContext, checkpoints: CheckpointOptions) -> None:
-        super().__init__(context)
-        self._checkpoints = checkpoints
+class DiskOrders:
+    """What a worker does for the checkpoint directory outside of the train function."""
+
+    def __init__(self, context: ProcessContext) -> None:
+        options, saver = StorageSettings.of(context.settings).checkpoints, context.protected.disk
+        assert options is not None and saver is not None
+        self._context, self._checkpoints, self._saver = context, options, saver
 
     def open(self) -> None:
         with suppress(CheckpointError):  # rank 0 reports it if the job is to begin at step 0
             self._find_checkpoint()
-
-    def describe_worker(self, report: ev.WorkerReady) -> ev.WorkerReady:
-        return replace(report, durable_step=self._durable_step())
 
     def carry_out(self, order: Order) -> None:
         if isinstance(order, LeaveRandom):
@@ -63,30 +55,32 @@ class StorageWorker(WorkerExtension):
     def prepare(self, start: wire.Start) -> None:
         """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
         checkpoints, point = self._checkpoints, start.resume_point
-        self.context.protected.extensions[DiskSaver].start_id = start.seed
+        self._saver.start_id = start.seed
         if start.rank == 0 and point.kind is not ResumeKind.MEMORY:
             self._wait_for_claim(start)
         if point.precautions.goes_back:  # no checkpoint may appear after the newer ones are gone
-            self.context.protected.wait_for_writer()
-        if (self._durable_step() or 0) > point.step:  # the job has given that checkpoint up
-            self.context.page.set_durable_step(-1)
+            self._context.protected.wait_for_writer()
+        if (self.durable_step() or 0) > point.step:  # the job has given that checkpoint up
+            self._context.page.set_durable_step(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
             if point.precautions.replayed_step is None:
                 starts.check_beginning(checkpoints)
         elif point.kind is ResumeKind.MEMORY and checkpoints.is_regular:
-            copies = self.context.protected.memory_checkpoints
+            copies = self._context.protected.memory_checkpoints
             turn = None if copies is None else DiskTurn.noted_in(copies.memory)
             timed = turn.step if turn is not None and turn.step <= point.step else 0
             due = max(checkpoints.newest_regular(point.step), timed)
-            records = self.context.protected.records
-            if due > (self._durable_step() or 0) and records.local_rank is None:  # a new process
+            records = self._context.protected.records
+            if due > (self.durable_step() or 0) and records.local_rank is None:  # a new process
                 self._write_records(due, records.stored(due, start.local_rank), replaces=False)
 
     def _wait_for_claim(self, start: wire.Start) -> None:
         """Raise ConfigError if another job uses a checkpoint location. The other ranks touch no
         checkpoint before rank 0 has joined them."""
-        while (status := self.context.client.notice(ClaimStatus)).is_pending and not status.problem:
-            self.context.wait(start.generation, _POLL_S)
+        while (
+            status := self._context.client.notice(ClaimStatus)
+        ).is_pending and not status.problem:
+            self._context.wait(start.generation, _POLL_S)
         status.check()
         with suppress(OSError):  # the restore reports it
             fence.check(self._checkpoints.directory, start.seed)
@@ -94,20 +88,11 @@ class StorageWorker(WorkerExtension):
     @property
     def _start_id(self) -> int:
         """The id of this start, which a worker also knows if it has never had a rank."""
-        return self.context.client.notice(ClaimStatus).start_id
+        return self._context.client.notice(ClaimStatus).start_id
 
-    def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
-        error = failed.error
-        if not isinstance(error, CheckpointError) or not error.is_on_disk:
-            return info
-        problem, is_damaged = failure.short_text(error), isinstance(error, CheckpointCorrupt)
-        return StorageInfo.update(
-            info, checkpoint=BadCheckpoint(error.step or 0, problem, is_damaged)
-        )
-
-    def close(self, rank: int, *, has_finished: bool) -> None:
-        if has_finished and rank == 0:
-            starts.finish(self._checkpoints, self.context.step)
+    def finish(self) -> None:
+        """Note on rank 0 that the train function has returned on all ranks."""
+        starts.finish(self._checkpoints, self._context.step)
 
     def _find_checkpoint(
         self, damaged_steps: tuple[int, ...] = (), last_step: int | None = None
@@ -120,28 +105,28 @@ class StorageWorker(WorkerExtension):
         """
         step = step_to_resume(self._checkpoints, damaged_steps, last_step)
         if step is not None:
-            self.context.page.set_durable_step(step)
+            self._context.page.set_durable_step(step)
         return step
 
     def _report_checkpoint(self, order: ScanCheckpoints) -> None:
         """Report the newest checkpoint. A rank on another node may have written it."""
         try:
-            self.context.protected.wait_for_writer(WRITER_WAIT_S)
+            self._context.protected.wait_for_writer(WRITER_WAIT_S)
             step = self._find_checkpoint(order.damaged_steps, order.last_step)
             answer = Persisted(wire.SELF, step)
         except Exception as error:
             note = f"{type(error).__name__}: {error}"
             answer = Persisted(wire.SELF, None, note, outage=transient_cause_of(error))
-        self.context.client.send(answer)
+        self._context.client.send(answer)
 
-    def _durable_step(self) -> int | None:
+    def durable_step(self) -> int | None:
         """Return the step of the newest complete checkpoint that is known."""
-        return self.context.page.read().durable_step
+        return self._context.page.read().durable_step
 
     def _leave_records(self, step: int) -> None:
         """Write the records in the store. Only the newest ones of this node replace a file, because
         a received one may be older than what its rank has written."""
-        records = self.context.protected.records
+        records = self._context.protected.records
         stored, received = records.stored(step), set(records.stored(step, RECEIVED))
         newest = max((outline_of(data).generation for data in stored), default=0)
         own = (data for data in stored if data not in received)
@@ -172,7 +157,7 @@ class StorageWorker(WorkerExtension):
 
     def _persist(self, order: Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""
-        client, checkpoints = self.context.client, self._checkpoints
+        client, checkpoints = self._context.client, self._checkpoints
         if client.has_order():  # the leader has already given up this attempt
             return
         if not order.shards:  # the orders before this one have done the work
@@ -187,9 +172,7 @@ class StorageWorker(WorkerExtension):
                 keep_every=checkpoints.keep_every,
                 start_id=self._start_id,
             )
-            objection = self.context.protected.extensions[DiskSaver].persist_last(
-                order, request, client.has_order
-            )
+            objection = self._saver.persist_last(order, request, client.has_order)
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next
                 note = f"{type(error).__name__}: {error}"
