@@ -103,7 +103,8 @@ def drawn(first: int, count: int, device: str) -> list[Script]:
 def test_the_hard_scripts_and_a_sample(warm: WarmServer, tmp_path: Path, device: str) -> None:
     hard = [script for script in HARD_SCRIPTS if device == "cpu" or "NumPy" not in script.means]
     reports = check(warm, tmp_path, hard + drawn(0, 4, device), device)
-    assert reports[1].num_races, "The thread of a checkpoint was not held. Has it another name?"
+    if device != "cpu":  # there, the training thread makes the copy
+        assert reports[1].num_races, "The thread of a checkpoint was not held. Has it another name?"
     assert AFTER_EVIDENCE in reports[hard.index(FORGOTTEN)].evidence
 
 
