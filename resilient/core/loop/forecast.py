@@ -7,6 +7,9 @@ batches of an epoch begins, the state of the step before is gone. A step has the
 
 import math
 
+_MAX_MISSES = 1024
+"""A section that has stayed away for so many periods is taken not to come again."""
+
 
 class Forecast:
     """Knows where the epoch will end, and how often the script has entered a section."""
@@ -53,5 +56,7 @@ class Forecast:
     def _before_section(self, step: int) -> float:
         period = self._period or self._guess
         if self._section_step is None or not period:
+            return math.inf
+        if step > self._section_step + _MAX_MISSES * period:
             return math.inf
         return step + (self._section_step - 1 - step) % period

@@ -48,3 +48,8 @@ def test_the_step_of_a_section_and_the_one_before_the_next_get_a_checkpoint(sect
         forecast.note_section(step, shown_step)
     assert list(filter(forecast.has_section, range(expected[0], 40))) == expected
     assert [forecast.next_step(step + 1) for step in expected[:-1]] == expected[1:]
+
+
+def test_a_single_section_in_the_first_step_does_not_cost_a_checkpoint_in_each_step_for_ever():
+    (forecast := Forecast()).note_section(1, 1)
+    assert forecast.has_section(1000) and not forecast.has_section(1100)
