@@ -10,7 +10,7 @@ the median of the kills, and their range:
   systems run one after another, so bench.overhead.step_overhead is more exact.
 * *Memory* is that of all processes at that time, with the shared memory.
 * *Time lost* is the delay of the first new step to which all ranks have given a batch. It includes
-  the repeated steps. With sparse commits, it grows with the time since the last copy.
+  the repeated steps. So it grows with the time since the newest checkpoint.
 * *Batches lost* are missing in the steps up to then. *Lost otherwise* counts those of all other
   steps together, because a short timeout also leaves out a rank that is only late.
 * The *bits* of the parameters are compared with plain torchrun without a fault. Torchft divides the

@@ -1,9 +1,9 @@
 """How long a checkpoint stops the training, and how fast a job continues if all ranks die.
 
 One rank trains with AdamW, by default with a state of 1 GiB. A sleep replaces the forward and
-backward passes, like a process that waits for its GPU. Two places can wait for a checkpoint: the
-commit, and the beginning of the next optimizer step. The first result is the additional time that
-both take in a step with a checkpoint on disk.
+backward passes, like a process that waits for its GPU. Two places can wait for a checkpoint:
+`job.commit()`, and the beginning of the next optimizer step. The first result is the additional
+time that both take in a step with a checkpoint on disk.
 
 With `--kills`, the rank is then killed. The other results are the times from SIGKILL until a new
 process has restored the state from the memory of the node, and until it has committed a step. This

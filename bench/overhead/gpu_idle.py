@@ -9,6 +9,8 @@ steps, but still chooses its interval. The *mean step* is the mean of the usual 
 of a copy divided by this interval. The slower rank counts. The 95 % intervals show the variation
 within the jobs, and not the error of the model.
 
+With `--commits all`, each step has a checkpoint, so a usual step includes its cost.
+
 * *Kernels* and *idle* divide the extra time of a usual step: the GPU runs our kernels, or nothing.
 * *Host* is the work of the host in a usual step. It is free as long as the GPU has more to do.
 * *Waits* are those that leave the GPU without work.
@@ -41,7 +43,7 @@ class Case(NamedTuple):
     options: tuple[str, ...] = ()
 
 
-# A job with sparse commits needs about ten copies to know their cost.
+# A job needs about ten copies to reach its interval, which at most doubles with each of them.
 CASES = {
     "resnet": Case("ResNet-50, DDP", "resnet", 0.03, 10),
     "1b": Case("1B, DDP", "1b", 0.15, 10),
@@ -66,8 +68,9 @@ def train(case: Case, args: argparse.Namespace, plain: Facts | None) -> list[Fac
             command += [f"--steps={NUM_WARM_STEPS + len(copies) * NUM_USUAL_STEPS}"]
         else:
             command = [*command_of("resilient-run"), "--max-restarts=0", *case.options]
-            command += [f"--commits={args.commits}", *script]
-            command += [f"--product-s={plain['product_s']}", "--copies", "12", *map(str, copies)]
+            command += [f"--commits={args.commits}", *script, f"--loop={args.loop}"]
+            command += [f"--product-s={plain['product_s']}"]
+            command += ["--copies", "12", *map(str, copies)] * (args.commits == "auto")
             command += [f"--steps={copies[-1] - 1 + NUM_DISTURBED_STEPS + NUM_USUAL_STEPS}"]
         path = os.pathsep.join(map(str, (args.checkout, args.checkout / "launcher")))
         gpus = {"EMULATOR_MEMORY_MIB": "81920", "EMULATOR_HOST_SPEED": str(args.host_speed)}
@@ -110,7 +113,6 @@ def compare(ours: Facts, plain: Facts) -> tuple[float, dict[str, str]]:
         "kernels, ms": f"{more['kernels_ns'] / 1e6:+.2f}",
         "idle, ms": f"{(more['device_ns'] - more['kernels_ns']) / 1e6:+.2f}",
         "a copy, ms": f"{fmean(copies_ns) / 1e6:.0f} ± {error_of(copies_ns) / 1e6:.0f}",
-        "commits": "sparse" if ours["is_sparse"] else "all",
         "interval": str(ours["interval"]),
         "host (torchrun), ms": "{:.0f} ({:.0f})".format(*host_ms),
         "waits": f"{a['num_drains'] + a['num_fresh_waits']:.2g}",
@@ -123,7 +125,8 @@ def main() -> None:
     add("--jobs", nargs="+", choices=CASES, default=list(CASES), help="default: all")
     add("--optimizer", choices=("fused", "foreach"), default="fused", help="default: fused")
     add("--shards", type=int, choices=(8, 32, 128), default=8, help="of Llama-8B; default: 8")
-    add("--commits", choices=("auto", "all", "sparse"), default="auto", help="default: auto")
+    add("--commits", choices=("auto", "all"), default="auto", help="default: auto")
+    add("--loop", choices=("loader", "commit"), default="loader", help="default: loader")
     add("--host-speed", type=int, default=1, help="assume a processor this many times as fast")
     add("--checkout", type=Path, default=ROOT, help="measure `resilient` from this other tree")
     args = parser.parse_args()

@@ -32,6 +32,7 @@ parser.add_argument("--optimizer", required=True)
 parser.add_argument("--step-s", type=float, help="for torchrun, which finds --product-s from it")
 parser.add_argument("--product-s", type=float, default=0.0)
 parser.add_argument("--copies", type=int, nargs="+", help="the steps of the memory checkpoints")
+parser.add_argument("--loop", choices=("loader", "commit"))
 args = parser.parse_args()
 
 SAMPLES = range(1_000_000)
@@ -102,7 +103,7 @@ def build(device: torch.device) -> dict:
 # ---------------------------------------------------------------- the training
 
 
-def train(device: torch.device, model, optimizer, scheduler, loader: Iterable) -> None:
+def train(device: torch.device, model, optimizer, scheduler, loader: Iterable, commit=bool) -> None:
     shape, dtype = ((32, 3, 224, 224), None) if args.model == "resnet" else (4096, torch.int64)
     inputs, readings = torch.zeros(shape, dtype=dtype, device=device), facts["readings"]
     for step, _ in enumerate(loader):
@@ -118,40 +119,37 @@ def train(device: torch.device, model, optimizer, scheduler, loader: Iterable) -
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
+        commit()
     (args.out / f"rank-{dist.get_rank()}.json").write_text(json.dumps(facts))
 
 
 def adapt_checkpoints() -> None:
     """Let the memory checkpoints use hollow slots and the emulator's clock, and come more often."""
     from resilient.core.devices import step_clock
+    from resilient.core.loop import checkpoints
     from resilient.core.protocol.node_memory import ledger
-    from resilient.core.state.committed_step import memory
     from resilient.core.state.copies import copier, memory_checkpoint, slots
     from resilient.core.state.copies.schedule import MemorySchedule
 
-    def work_s() -> float:
-        reading = clock.read()
-        return (reading["host_ns"] - reading["blocked_ns"]) / 1e9
-
     def agree(self, step, *more, below=MemorySchedule.agree, **options):
-        before, agreement = self._agreed, below(self, step, *more, **options)
-        if self._agreed is not before:  # it has chosen the next checkpoint
+        before, begins = self.choice, below(self, step, *more, **options)
+        if begins and self.choice is not before:  # it has chosen the next checkpoint
             facts["copies"].append(step)
             facts["interval"] = self._interval
-            facts["is_sparse"] = self.choice is not None and self.choice.is_sparse
-            self._next = next((later for later in args.copies if later > step), 2 * args.steps)
-            if not self._lacks_memory:
-                self._due = self._next_agreement(step)
-        return agreement
+            if args.copies:
+                self._next = next((later for later in args.copies if later > step), 2 * args.steps)
+                self._due = self._next if self._has_checkpoint else self._due
+        return begins
 
-    def copy(self, checks, below=copier.Copy._run) -> None:
-        below(self, checks)
-        clock.spend(time.thread_time())  # as if this thread had always held the GIL
+    def finish(self, *more, below=copier.Copy._finish) -> None:
+        below(self, *more)
+        if self._device is not None:
+            clock.spend(time.thread_time())  # as if this thread had always held the GIL
 
-    times = {"monotonic": lambda: clock.read()["host_ns"] / 1e9, "thread_time": work_s}
-    memory_checkpoint.time = copier.time = memory.time = SimpleNamespace(**vars(time) | times)
-    step_clock.time = memory.time  # it leaves out steps if they follow each other quickly
-    MemorySchedule.agree, copier.Copy._run = agree, copy
+    times = {"monotonic": lambda: clock.read()["host_ns"] / 1e9}
+    memory_checkpoint.time = checkpoints.time = SimpleNamespace(**vars(time) | times)
+    step_clock.time = checkpoints.time  # it leaves out steps if they follow each other quickly
+    MemorySchedule.agree, copier.Copy._finish = agree, finish
     copier.ReadBack.torn = lambda *_, **__: set()  # another core would read the copy
     slots._SMALL_BYTES, ledger.retain = math.inf, lambda wishes, room: frozenset(wishes)
     allocate = os.posix_fallocate
@@ -159,11 +157,15 @@ def adapt_checkpoints() -> None:
 
 
 def run_managed(job) -> None:
-    objects = build(job.device) | {"loader": job.loader(SAMPLES, batch_size=1)}
+    objects = build(job.device)
     job.mark_handled("step", "readings", "facts")
-    job.protect(**objects)
+    if args.loop == "commit":
+        job.protect(**objects)
+        train(job.device, **objects, loader=SAMPLES[job.step :], commit=job.commit)
+        return
+    job.protect(**objects, loader=(loader := job.loader(SAMPLES, batch_size=1)))
     for _ in job.epochs(1):
-        train(job.device, **objects)
+        train(job.device, **objects, loader=loader)
         return
 
 

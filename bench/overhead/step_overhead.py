@@ -4,6 +4,9 @@ Both launchers run the same small training. Each step also sleeps, instead of co
 machine with few cores would measure its scheduler. Options after `--` go to resilient-run. With
 `--transformer`, a model of 27M parameters computes 128 tokens on each rank, and nothing sleeps.
 
+By default, it measures three jobs: a loop over a protected loader, a loop with `job.commit()`, and
+the first one with `--commits all`, which takes a checkpoint in each step.
+
 Both trainings run at the same time, and take turns of a few steps: one trains while the other
 waits. Each rank stays on one core. So two consecutive turns see the same machine, and are compared.
 
@@ -35,6 +38,14 @@ from bench.harness import (
 )
 
 COMPUTE_MS, RESNET_MS, TRANSFORMER_MS = 5.0, 40.0, 600.0  # roughly a step without a pause
+LOOPS = {
+    "loader": ("ddp",),
+    "commit": ("commit",),
+    "all": ("ddp", "--commits=all"),
+    "trainer": ("trainer",),
+    "plain": ("plain",),
+}
+"""For each value of `--loops`, the mode of the workload, and the options of resilient-run."""
 CLOCKS = {"elapsed": "ns", "processor": "processor_ns"}
 
 Turn = list[float]
@@ -55,7 +66,9 @@ def turns_in(out: Path, clock: str) -> dict[int, Turn]:
     return turns
 
 
-def train_both(args: argparse.Namespace, directory: Path, pauses_ms: list[float]) -> None:
+def train_both(
+    args: argparse.Namespace, loop: str, directory: Path, pauses_ms: list[float]
+) -> None:
     """Run both trainings, with one turn for each pause. They log to the folders "0" and "1"."""
     for turn, rank in itertools.product(range(2), range(args.ranks)):
         os.mkfifo(directory / f"turn-{turn}-{rank}")
@@ -65,6 +78,7 @@ def train_both(args: argparse.Namespace, directory: Path, pauses_ms: list[float]
         command = command_of("torchrun")
         if not mode.startswith("plain"):
             command = [*command_of("resilient-run"), f"--log-dir={out / 'logs'}", *args.options]
+            command += LOOPS[loop][1:]
         command += [f"--nproc-per-node={args.ranks}", str(WORKLOAD), f"--mode={mode}"]
         command += [f"--out={out}", f"--turn={turn}", f"--steps={STEPS_PER_TURN * len(pauses_ms)}"]
         (directory / f"pauses-{turn}").write_text(" ".join(map(str, pauses_ms)))
@@ -75,9 +89,9 @@ def train_both(args: argparse.Namespace, directory: Path, pauses_ms: list[float]
             command += ["--resnet", f"--global-batch={2 * args.ranks}"]
         run(command, out, timeout_s=600 + 10 * args.seconds * len(args.pauses_ms))
 
-    plain = "plain-trainer" if args.loop == "trainer" else "plain"
+    plain = "plain-trainer" if loop == "trainer" else "plain"
     with ThreadPoolExecutor() as pool:
-        list(pool.map(train, range(2), (args.loop, plain)))
+        list(pool.map(train, range(2), (LOOPS[loop][0], plain)))
 
 
 def describe(pairs: list[tuple[Turn, Turn]]) -> str:
@@ -105,11 +119,12 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30, help="for each pause (default: 30)")
     parser.add_argument("--settle", type=int, default=20, help="steps to leave out (default: 20)")
     parser.add_argument(
-        "--loop",
-        choices=("ddp", "trainer", "plain"),
-        default="ddp",
-        help="as in a DDP script (default), or with the Trainer. `plain` "
-        "compares torchrun with itself, which shows the error of this benchmark",
+        "--loops",
+        choices=LOOPS,
+        nargs="+",
+        default=["loader", "commit", "all"],
+        help="default: loader commit all. `plain` compares torchrun with itself, which shows the "
+        "error of this benchmark",
     )
     parser.add_argument("--transformer", choices=("ddp", "fsdp"), help="instead of the small model")
     parser.add_argument("--resnet", action="store_true", help="its tensors, without its width")
@@ -122,17 +137,17 @@ def main() -> None:
     for pause_ms in args.pauses_ms:
         pair_s = 2 * STEPS_PER_TURN * (pause_ms + compute_ms) / 1000
         pauses_ms += [pause_ms] * max(2, round(args.seconds / pair_s))
-    pairs: dict[tuple[float, str], list[tuple[Turn, Turn]]] = defaultdict(list)
-    for _ in range(args.runs):
+    pairs: dict[tuple[float, str, str], list[tuple[Turn, Turn]]] = defaultdict(list)
+    for loop in args.loops * args.runs:
         with scratch() as directory:
             # One training ends during the last turn of the other, so this turn does not count.
-            train_both(args, directory, [*pauses_ms, 0])
+            train_both(args, loop, directory, [*pauses_ms, 0])
             for name, clock in CLOCKS.items():
                 ours, plain = (turns_in(directory / folder, clock) for folder in "01")
                 for turn in range(num_warm_turns, len(pauses_ms)):
-                    pairs[pauses_ms[turn], name].append((ours[turn], plain[turn]))
-    for (pause_ms, name), found in sorted(pairs.items()):
-        print(f"pause {pause_ms:3g} ms, {name:9} time: {describe(found)}")
+                    pairs[pauses_ms[turn], name, loop].append((ours[turn], plain[turn]))
+    for (pause_ms, name, loop), found in sorted(pairs.items()):
+        print(f"pause {pause_ms:3g} ms, {name:9} time, {loop:7}: {describe(found)}")
 
 
 if __name__ == "__main__":

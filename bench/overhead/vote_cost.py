@@ -1,6 +1,7 @@
-"""Measures the cost of the two votes that each step has, on GPUs if there are any, or else on CPUs.
+"""Measures the cost of the vote before the optimizer, on GPUs if there are any, or else on CPUs.
 
-The ranks only sleep between the votes. On GPUs, the host goes on as with a fused optimizer.
+The ranks only sleep between the votes. GPUs vote in each step, and the host reads the verdict a
+step later. CPUs vote about ten times a second, or in each step if steps are slower.
 
 Run: python -m bench.overhead.vote_cost [--ranks 2 4] [--steps 200]
 """
@@ -23,27 +24,25 @@ WARMUP_STEPS = 10
 
 
 def measure(rank: int, num_ranks: int, num_steps: int, directory: str) -> None:
-    """Print how long the votes of a step hold up the training thread."""
+    """Print how long the vote of a step holds up the training thread."""
     os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(num_ranks))
     device = groups.pick_device(rank)
     groups.join(dist.FileStore(f"{directory}/store"), rank, num_ranks, device)
-    protected = SimpleNamespace(context=SimpleNamespace())
-    process = SimpleNamespace(client=NoAgent(), protected=protected, check=lambda _: None)
+    process = SimpleNamespace(client=NoAgent(), check=lambda _: None)
     place = SimpleNamespace(generation=0, rank=rank, world_size=num_ranks)
-    voter, times_s = Votes(process, place, device, lambda is_gated: None), []
+    voter, times_s = Votes(process, place, device), []
     for _ in range(num_steps):
         time.sleep(0.002)
         dist.barrier()  # as the exchange of the gradients, which ends on all ranks together
         start_s = time.perf_counter()
-        voter.before_optimizer(is_gated=True)
-        with voter.committing():
-            pass
+        voter.before_optimizer()
+        voter.end_step()
         times_s.append(time.perf_counter() - start_s)
     voter.wait_for_all()
     voter.close()
     if rank == 0:
         median_s = statistics.median(times_s[WARMUP_STEPS:])
-        print(f"{num_ranks} ranks: {1e3 * median_s:.2f} ms in each step", flush=True)
+        print(f"{num_ranks} ranks: {1e3 * median_s:.2f} ms for each vote", flush=True)
 
 
 def main() -> None:

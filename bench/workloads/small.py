@@ -1,6 +1,7 @@
 """The training that the benchmarks run. All modes have the same model, data and optimizer.
 
 * "ddp" is a managed script for resilient-run, with the loop of an ordinary DDP script.
+* "commit" is the same with a loop that draws its own batches, and calls `job.commit()`.
 * "plain" is a DDP script for torchrun. If it must survive a fault, it writes checkpoints, and
   loads the newest one at the start.
 
@@ -12,6 +13,7 @@ import argparse
 import contextlib
 import ctypes
 import functools
+import itertools
 import math
 import os
 import shutil
@@ -34,7 +36,7 @@ from bench.workloads.resnet_model import resnet
 from bench.workloads.transformer_model import Transformer
 
 parser = argparse.ArgumentParser()
-MODES = ("ddp", "plain", "trainer", "plain-trainer")
+MODES = ("ddp", "commit", "plain", "trainer", "plain-trainer")
 parser.add_argument("--mode", choices=MODES, required=True)
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--steps", type=int, default=80)
@@ -138,10 +140,11 @@ class Log:
 
     def hide_waits(self) -> None:
         """Keep the other workload's turns from the job, which measures what its copies cost."""
-        from resilient.core.state.copies import copier, memory_checkpoint
+        from resilient.core.loop import checkpoints
+        from resilient.core.state.copies import memory_checkpoint
 
         times = {"monotonic": lambda: time.monotonic() - self.waited_s}
-        memory_checkpoint.time = copier.time = SimpleNamespace(**vars(time) | times)
+        memory_checkpoint.time = checkpoints.time = SimpleNamespace(**vars(time) | times)
 
 
 @functools.cache
@@ -201,6 +204,42 @@ def run_ddp() -> None:
                 optimizer.step()
                 optimizer.zero_grad()
                 stats.total += loss.item()
+
+    main()
+
+
+def run_commit() -> None:
+    """The loop of `run_plain`, with its own loader and `job.commit()`."""
+    import resilient
+
+    @resilient.train
+    def main(job: resilient.Job) -> None:
+        log = Log(job.rank)
+        log.hide_waits()
+        model = build_parallel()
+        optimizer = torch.optim.AdamW(model.parameters(), **OPTIONS)
+        sampler = DistributedSampler(data, seed=0, drop_last=True)
+        loader = DataLoader(data, batch_size=GLOBAL_BATCH // job.world_size, sampler=sampler)
+        stats = resilient.State(total=0.0)
+        job.mark_handled("log", "sampler", "loader", "batches")
+        job.protect(model=model, optimizer=optimizer, stats=stats)
+        batches = None
+        for step in range(job.step, args.steps):
+            epoch, index = divmod(step, len(loader))
+            if batches is None or not index:
+                sampler.set_epoch(epoch)
+                batches = itertools.islice(loader, index, None)
+            if step:
+                log.committed(step, job.generation)
+            maybe_die(job.rank, step)
+            loss = loss_of(model, *next(batches))
+            loss.backward()
+            pause(step)
+            optimizer.step()
+            optimizer.zero_grad()
+            stats.total += loss.item()
+            job.commit()
+        log.committed(args.steps, job.generation)
 
     main()
 
@@ -322,7 +361,7 @@ def run_trainer() -> None:
 
 
 if __name__ == "__main__":
-    loops = {"ddp": run_ddp, "plain": run_plain}
+    loops = {"ddp": run_ddp, "commit": run_commit, "plain": run_plain}
     loops.get(args.mode, run_trainer)()
     if args.mode == "plain":
         dist.destroy_process_group()  # after DDP is gone, which can hang if it outlives its group

@@ -1,11 +1,11 @@
-"""Orders the streams of a script around the reads of a commit.
+"""Orders the streams of a script around the reads of a checkpoint.
 
-A commit only queues its reads of the protected values, on the current stream. Another stream, such
-as that of a prefetcher, could write a value of the next step before them, or one of this step after
-them. So **a commit divides the work of all streams that the training thread selects.**
+A checkpoint only queues its reads of the protected values, on the current stream. Another stream,
+such as that of a prefetcher, could write a value of the next step before them, or one of this step
+after them. So **a checkpoint divides the work of all streams that the training thread selects.**
 
-The streams of other threads never wait for a commit. Their collectives would wait for a vote on one
-rank, while the same vote waits for them on another rank.
+The streams of other threads never wait for these reads. Their collectives would wait for a vote on
+one rank, while the same vote waits for them on another rank.
 """
 
 import functools

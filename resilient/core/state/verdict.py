@@ -15,8 +15,7 @@ class Verdict:
     all work that was queued before the vote.
 
     Attributes:
-        on_device: an int64 without dimensions, which is 1 or 0. It has this value for all work
-            that is queued later on the current stream, and is never overwritten.
+        on_device: an int64 without dimensions, which is 1 or 0.
     """
 
     def __init__(self, on_device: torch.Tensor) -> None:

@@ -1,7 +1,7 @@
 """Lets data workers serve their rank for a while after SIGTERM.
 
-A scheduler sends this signal to all processes of a job. With sparse commits, the ranks then need a
-few more batches to reach a step that they can save, so their data workers must not end at once.
+A scheduler sends this signal to all processes of a job. The ranks then need a few more batches to
+reach their next checkpoint, so their data workers must not end at once.
 
 `Process.terminate` sends SIGTERM, too, and Python does not tell a handler who has sent a signal. So
 the rank uses another signal to end its data workers.

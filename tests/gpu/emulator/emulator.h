@@ -33,7 +33,6 @@ extern Usage* usage;
 // Returns the number in an environment variable.
 long setting(const char* name, long otherwise);
 inline int num_gpus() { return setting("EMULATOR_GPUS", MAX_GPUS); }
-inline bool has_fabric() { return setting("EMULATOR_FABRIC", 0); }
 // Starts a thread that takes no signals, because they are meant for the threads of Python.
 std::thread start_thread(Work work);
 // Returns a descriptor whose name in /proc contains /dev/nvidiactl.

@@ -13,7 +13,7 @@
 using namespace emulator;
 
 namespace {
-constexpr int UNINITIALIZED = 1, NOT_SUPPORTED = 3, FABRIC_COMPLETED = 3;
+constexpr int UNINITIALIZED = 1, NOT_SUPPORTED = 3;
 struct FabricInfo {
   unsigned version;
   char cluster[16];
@@ -47,7 +47,7 @@ int nvmlDeviceGetCount_v2(unsigned* count) {
   return wait_for_all_pinning(), *count = num_gpus(), 0;
 }
 int nvmlDeviceGetGpuFabricInfoV(void*, FabricInfo* info) {
-  *info = {.version = info->version, .state = uint8_t(has_fabric() ? FABRIC_COMPLETED : 0)};
+  *info = {.version = info->version};  // there is no fabric
   return 0;
 }
 int nvmlDeviceGetHandleByPciBusId_v2(const char*, void** device) { return *device = &driver_fd, 0; }

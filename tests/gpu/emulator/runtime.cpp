@@ -620,16 +620,11 @@ int cuCtxRecordEvent(void*, cudaEvent_t event) {
   for (auto* stream : busy) enqueue(stream, arrive);
   return arrive(), 0;
 }
-int cuMemcpyDtoH_v2(void* to, const void* from, size_t num_bytes) {
-  return cudaMemcpyAsync(to, from, num_bytes, cudaMemcpyDefault, nullptr);
-}
 
-// Memory that processes can share is a usage file with the bytes after its first page, and a handle
+// A page of an expandable segment is a usage file with the bytes after its first page, and a handle
 // is a descriptor of it. So it counts as used while any process has a descriptor or a mapping.
 constexpr size_t GRANULARITY = 2 << 20, FIRST_BYTE = 1 << 16;
-// The file also has the kinds of handles that its creator has asked for. No other can be exported.
-constexpr int FILE_DESCRIPTOR = 1, FABRIC = 8, KINDS_AT = 4096;
-static_assert(sizeof(Usage) <= KINDS_AT);
+constexpr int FABRIC = 8;  // the kind of handle that needs a multi-node NVLink
 int cuMemGetAllocationGranularity(size_t* num_bytes, const void*, int) {
   return *num_bytes = GRANULARITY, status();
 }
@@ -637,29 +632,16 @@ int cuMemCreate(uint64_t* handle, size_t num_bytes, const int* properties, uint6
   if (cudaError_t error = status()) return error;
   if (!num_bytes || num_bytes % GRANULARITY) return cudaErrorInvalidValue;
   int kinds = properties[1], gpu = visible_gpus.at(properties[3]);
-  if (kinds & FABRIC && !has_fabric()) return cudaErrorNotPermitted;
+  if (kinds & FABRIC) return cudaErrorNotPermitted;
   if (used_bytes(gpu) + int64_t(num_bytes) > capacity_bytes()) return cudaErrorMemoryAllocation;
   int fd = create_usage_file(0);
   *handle = fd = fd < 0 ? memfd_create("emulated-gpu", MFD_CLOEXEC) : fd;
   Usage its{};
   its.used_bytes[gpu] = num_bytes;
   if (write(fd, &its, sizeof its) < 0 || ftruncate(fd, FIRST_BYTE + num_bytes)) abort();
-  if (pwrite(fd, &kinds, sizeof kinds, KINDS_AT) < 0) abort();
   return 0;
 }
 int cuMemRelease(uint64_t handle) { return close(handle) ? cudaErrorInvalidValue : 0; }
-// A fabric handle is only a name, which keeps no memory alive. Here it works only in its process.
-int cuMemExportToShareableHandle(int* shared, uint64_t handle, int kind, uint64_t) {
-  int kinds;
-  if (pread(handle, &kinds, sizeof kinds, KINDS_AT) < 0 || !(kinds & kind))
-    return cudaErrorInvalidValue;
-  return (*shared = kind == FILE_DESCRIPTOR ? dup(handle) : handle) < 0 ? cudaErrorInvalidValue : 0;
-}
-int cuMemImportFromShareableHandle(uint64_t* handle, void* shared, int kind) {
-  if (cudaError_t error = status()) return error;
-  int fd = kind == FILE_DESCRIPTOR ? intptr_t(shared) : *(int*)shared;
-  return int(*handle = fcntl(fd, F_DUPFD_CLOEXEC, 0)) < 0 ? cudaErrorInvalidValue : 0;
-}
 int cuMemAddressReserve(uintptr_t* address, size_t num_bytes, size_t, uintptr_t, uint64_t) {
   static std::atomic<uintptr_t> next = BASE + SPAN / 2;  // cudaMalloc has the first half
   return *address = next.fetch_add(num_bytes + GRANULARITY), 0;
@@ -667,7 +649,7 @@ int cuMemAddressReserve(uintptr_t* address, size_t num_bytes, size_t, uintptr_t,
 int cuMemAddressFree(uintptr_t, size_t) { return 0; }
 int cuMemMap(void* address, size_t num_bytes, size_t, uint64_t handle, uint64_t) {
   if (lseek(handle, 0, SEEK_END) != off_t(FIRST_BYTE + num_bytes)) return cudaErrorNotSupported;
-  int flags = MAP_FIXED | (setting("EMULATOR_FORGETS", 0) ? MAP_PRIVATE : MAP_SHARED);
+  int flags = MAP_FIXED | MAP_SHARED;
   void* bytes = mmap(bytes_of(address), num_bytes, PROT_NONE, flags, handle, FIRST_BYTE);
   Lock lock(mutex);
   blocks[uintptr_t(address)] = {num_bytes, current_device, fcntl(handle, F_DUPFD_CLOEXEC, 0)};
@@ -686,17 +668,6 @@ int cuMemUnmap(void* address, size_t num_bytes) {
   mmap(bytes_of(address), num_bytes, PROT_NONE, PRIVATE_MEMORY | MAP_FIXED, -1, 0);
   return 0;
 }
-int cuMemGetAddressRange_v2(uintptr_t* start, size_t* num_bytes, void* address) {
-  if (!block_of(address)) return cudaErrorInvalidValue;
-  Lock lock(mutex);
-  auto& [first, block] = *--blocks.upper_bound(uintptr_t(address));
-  return *start = first, *num_bytes = block.num_bytes, 0;
-}
-int cuMemRetainAllocationHandle(uint64_t* handle, void* address) {
-  const Block* block = block_of(address);
-  if (!block || block->handle < 0) return cudaErrorInvalidValue;
-  return *handle = fcntl(block->handle, F_DUPFD_CLOEXEC, 0), 0;
-}
 int cuDeviceGetAttribute(int* value, int, int) { return *value = 0, 0; }
 
 static int not_supported() { return cudaErrorNotSupported; }
@@ -709,8 +680,7 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* symbol, void** function
       ENTRY(cuDevicePrimaryCtxGetState), ENTRY(cuCtxGetCurrent), ENTRY(cuDeviceGet),
       ENTRY(cuDeviceGetAttribute), ENTRY(cuMemAddressReserve), ENTRY(cuMemAddressFree),
       ENTRY(cuMemCreate), ENTRY(cuMemRelease), ENTRY(cuMemMap), ENTRY(cuMemUnmap),
-      ENTRY(cuMemSetAccess), ENTRY(cuMemGetAllocationGranularity),
-      ENTRY(cuMemExportToShareableHandle), ENTRY(cuMemImportFromShareableHandle)};
+      ENTRY(cuMemSetAccess), ENTRY(cuMemGetAllocationGranularity)};
   std::string_view name = symbol;
   *function = known.contains(name)         ? known.at(name)
               : name.starts_with("cuLogs") ? nullptr  // torch can do without these
