@@ -17,6 +17,7 @@ from resilient.core.state.objects.values import load
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state.record import RankRecord, dump_fields, record_of
 from resilient.core.state.verdict import Verdict
+from tests.components.state.writing import checkpoint_step
 from tests.support.waiting import wait_until
 
 
@@ -61,10 +62,11 @@ class Rank:
         self.stats.total += step
         self.model.last = self.stats.total * 2
         self.rate /= 2
-        self.state.commit(step)
+        checkpoint_step(self.state, step)
 
-    def restore(self, other: Rank, step: int, record: bytes) -> None:
-        self.state.rank_state.restore(other.state.live.snapshot(step), record)
+    def restore(self, other: Rank, step: int) -> None:
+        record = other.state.records.find(Version(step))
+        self.state.rank_state.restore(other.state.live.committed.snapshot, record)
 
 
 def a_record_restores_a_new_process() -> None:
@@ -73,11 +75,12 @@ def a_record_restores_a_new_process() -> None:
     rank.step(6)
     rank.stats.total += 100  # this belongs to the next step
     rank.rate += 100
-    new.restore(rank, 6, rank.state.records.find(Version(6)))
+    new.restore(rank, 6)
     assert (new.stats.count, new.stats.total.item(), new.model.last.item()) == (6, 21, 42)
     assert new.model.running_mean.tolist() == [6] * 3 and new.model.mask.sum() == 6
     assert (
-        hyperparameters_in(rank.state.live.snapshot(6).metadata)["sgd.param_groups.0.lr"] == 2**-6
+        hyperparameters_in(rank.state.live.committed.snapshot.metadata)["sgd.param_groups.0.lr"]
+        == 2**-6
     )
     assert not new.notes
 
@@ -97,11 +100,11 @@ def a_write_that_the_host_does_not_see_is_restored_and_undone() -> None:
     rank.model.tables[0].data[1].add_(7)
     rank.step(6)
     rank.model.tables[0].data[2].add_(9)  # this belongs to the next step
-    new.restore(rank, 6, rank.state.records.find(Version(6)))
+    new.restore(rank, 6)
     assert (table.tolist(), constant.item()) == ([0, 7, 0], first) and not new.notes
-    rank.restore(rank, 6, rank.state.records.find(Version(6)))
+    rank.restore(rank, 6)
     new.step(7)
-    third.restore(new, 7, new.state.records.find(Version(7)))
+    third.restore(new, 7)
     assert rank.model.tables[0].tolist() == third.model.tables[0].tolist() == [0, 7, 0]
 
 
@@ -140,10 +143,10 @@ def a_record_has_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
             value = torch.full((2,), 5.0, device="cuda")
             libc.cudaLaunchHostFunc(ctypes.c_void_p(side.cuda_stream), libc.usleep, 100_000)
             last.copy_(value, non_blocking=True)
-        state.commit(5)
+        checkpoint_step(state, 5)
         side.synchronize()
         last.zero_()
-        state.rank_state.restore(state.live.snapshot(5), state.records.find(Version(5)))
+        state.rank_state.restore(state.live.committed.snapshot, state.records.find(Version(5)))
         assert last[1] == 5, name
 
 
@@ -196,5 +199,5 @@ def a_record_follows_a_buffer_to_other_memory() -> None:
     for step, change in enumerate(changes, 6):
         change()
         rank.step(step)
-        new.restore(rank, step, rank.state.records.find(Version(step)))
+        new.restore(rank, step)
         assert all(map(torch.equal, model.buffers(), new.model.buffers()))

@@ -20,7 +20,7 @@ from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import ToHost
 from tests.components.data.loaders import make_loader, steps_of
 from tests.components.state.objects.test_attributes import Rank
-from tests.components.state.writing import part_of
+from tests.components.state.writing import checkpoint_step, part_of
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_emulated, only_hardware
 
@@ -39,7 +39,7 @@ def kind(device: str) -> Iterator[str]:
         torch.accelerator.empty_cache()
 
 
-def test_a_write_through_data_to_an_attribute_is_in_the_next_commit(kind):
+def test_a_write_through_data_to_an_attribute_is_in_the_next_checkpoint(kind):
     old, new = (Rank("module", mask=torch.zeros(1000, device=kind)) for _ in range(2))
     old.holder.mask.data[7] = 1
     new.take_over(old, step=3)
@@ -249,7 +249,7 @@ def test_a_buffer_from_after_protect_returns_from_the_host_to_its_device() -> No
     old.protect({"model": model}, resume_point=ResumePoint(ResumeKind.INITIAL, 0), **alone)
     for device in ("cpu", "cuda"):
         model.register_buffer(f"on_{device}", torch.ones(2, device=device))
-    old.commit(1)
+    checkpoint_step(old, 1)
     (part,) = old.sources.parts()
     part.tensors.update({name: its.cpu() for name, its in part.tensors.items()})
     new, model = Protected(), torch.nn.Identity()
