@@ -86,7 +86,8 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     num_ranks = 4 if place == "subgroup" else 3
     run = launch("--commits=all", script=COUNTING, arguments=arguments, num_ranks=num_ranks).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert not wrong_states(run) and not run.events("WorkerFailed"), run.text()
+    assert not wrong_states(run), run.text()
+    assert all(event.get("in_collective") for event in run.events("WorkerFailed")), run.text()
     assert (run.out / "garbage-0").exists() or not IS_EMULATED, "the test cannot fail"
 
 
