@@ -28,7 +28,6 @@ from resilient.core.gradients.batches import GlobalBatch
 from resilient.core.imports import is_script_module
 from resilient.core.loop.context import NoAgent, ProcessContext
 from resilient.core.loop.epochs import Epochs, is_left_by_script
-from resilient.core.loop.extension import CallExtensions
 from resilient.core.loop.steps import StepPhase, Steps
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
@@ -64,7 +63,6 @@ class LoaderLinks:
         inputs: an extension may set it for the step in progress.
     """
 
-    extensions: CallExtensions
     at_first_request: Callable[[], None]
     first_passes: FirstPasses
     handled: Collection[str]
@@ -550,20 +548,13 @@ class BatchHooks:
     @property
     def next_skips(self) -> range:
         if self.protected and not self.passes.is_cycled:  # a cycle would keep the substitute
-            return self._substituted_steps()
-        return range(0)
-
-    def _substituted_steps(self) -> range:
-        step = self.step
-        for hook in self._links.extensions.substituted_steps:
-            if steps := hook(step):
-                return steps
+            return self._steps.substituted_steps(self.step)
         return range(0)
 
     @property
     def has_substitute(self) -> bool:
         """Whether the step in progress has got the batch of another one."""
-        return 0 in self._substituted_steps() and not self._steps.is_in_section
+        return 0 in self._steps.substituted_steps(self.step) and not self._steps.is_in_section
 
     def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
         if not self.protected:

@@ -121,7 +121,6 @@ class TrainCall:
             generation_context,
             steps,
             self.epochs,
-            self.extensions,
             handled=self.handled_names,
         )
         self.place = CallPlace(
@@ -297,6 +296,7 @@ class TrainCall:
         }
         if (checkpoints := self.context.protected.memory_checkpoints) is not None:
             checkpoints.begin_training()
+        self.steps.before_vote = self.epochs.new_loaders.adopt
         self.steps.begin(step, [*self.extensions, self.stopping, self.epochs])
 
     # ------------------------------------------------------------ in the loop

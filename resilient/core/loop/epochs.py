@@ -126,6 +126,8 @@ class Epochs(Replicated, StepHooks):
         repeated_step: while the code before the batches runs again, the value that `job.step` had
             there the first time.
         shown_step: the value of `job.step` while a kept loader reads an earlier batch again.
+        at_skipped_loop: is called in place of a loop that has ended before this call. It may raise
+            `AlreadyReturned`.
     """
 
     def __init__(
@@ -147,6 +149,7 @@ class Epochs(Replicated, StepHooks):
         self._forbidden: tuple[str, int] | None = None  # see `forbid_training`
         self.repeated_step: int | None = None
         self.shown_step: int | None = None
+        self.at_skipped_loop: Callable[[], None] = lambda: None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
         self._result = self._protected.result
@@ -283,12 +286,12 @@ class Epochs(Replicated, StepHooks):
                 return
             if self.has_returned:
                 self._skip_the_rest()
-                self._skip_loop()
+                self.at_skipped_loop()
                 self.end_loop(is_sure=True)
                 return
             if stays_ended:
                 self.end_loop(is_sure=True)
-                self._skip_loop()
+                self.at_skipped_loop()
                 return
         while self._continues(num_epochs, max_steps):
             self._end()
@@ -299,10 +302,6 @@ class Epochs(Replicated, StepHooks):
             yield self.num_ended
             self.is_in_loop = False
         self.end_loop(is_sure=True)
-
-    def _skip_loop(self) -> None:
-        for extension in self._extensions:
-            extension.skip_loop()
 
     def _stays_ended(self, num_epochs: int | None, max_steps: int | None) -> bool:
         """Return whether the script has left the restored loop for good, and with these limits."""
@@ -428,9 +427,6 @@ class Epochs(Replicated, StepHooks):
         """Prepare for the first loop over `job.epochs`, at the end of `job.protect`."""
         self._rank_state.before_record.append(self.new_loaders.keep_writes)
         self._replay.watch_writes()
-
-    def before_vote(self) -> None:
-        self.new_loaders.adopt()
 
     def before_optimizer(self, optimizer: Optimizer | None) -> None:
         if self.passes.members and (optimizer is not None or not self._steps.optimizers):

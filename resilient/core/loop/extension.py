@@ -41,9 +41,6 @@ class StepHooks:
             ends_epoch: the loader has no further batch.
         """
 
-    def before_vote(self) -> None:
-        """This rank is about to confirm the gradients of its step."""
-
     def before_optimizer(self, optimizer: Optimizer | None) -> None:
         """All ranks come here at least once in each step, before any of them changes its state.
 
@@ -163,10 +160,6 @@ class CallExtension(StepHooks):
 
     # ------------------------------------------------------------ the loop
 
-    def substituted_steps(self, step: int) -> range:
-        """Return the next run of steps whose batches are replaced, counted from this step."""
-        return range(0)
-
     def begin_epoch(self, number: int) -> None:
         """All ranks come here before the code that precedes the batches of an epoch."""
 
@@ -176,9 +169,6 @@ class CallExtension(StepHooks):
     def ignores_stop(self) -> bool:
         """Return whether a call of `job.stop` has no effect now."""
         return False
-
-    def skip_loop(self) -> None:
-        """The script comes to a loop over `job.epochs` that has ended before this call."""
 
     # ------------------------------------------------------------ the end
 
@@ -194,14 +184,6 @@ class CallExtension(StepHooks):
 
     def finish(self) -> None:
         """The device has done all work of the call. The extensions come in reverse order."""
-
-    def objection_to_copy(self) -> Finding | None:
-        """Return what has kept a copy of this generation from becoming a checkpoint, or None."""
-        return None
-
-    def cause_of_abort(self) -> Exception | None:
-        """Return the error to report, if this rank may have caused the timeout of a collective."""
-        return None
 
     def explain_error(self, error: BaseException) -> Finding | None:
         """Return what has caused an error that the script has raised in a step, or None."""
@@ -287,7 +269,6 @@ class StepListeners:
 
     def __init__(self, listeners: Iterable[StepHooks] = ()) -> None:
         self._all = each = tuple(listeners)
-        self.before_vote = _overridden(hooks.before_vote for hooks in each)
         self.before_optimizer = _overridden(hooks.before_optimizer for hooks in each)
         self.before_step_end = _overridden(hooks.before_step_end for hooks in each)
         self.after_step = _overridden(hooks.after_step for hooks in each)
@@ -304,7 +285,6 @@ class CallExtensions:
     def __init__(self) -> None:
         self._all: list[CallExtension] = []
         self.reached: list[Callable[[str], None]] = []
-        self.substituted_steps: list[Callable[[int], range]] = []
 
     def __iter__(self) -> Iterator[CallExtension]:
         return iter(self._all)
@@ -316,7 +296,6 @@ class CallExtensions:
         """Turn an extension on. It gets the `StepHooks` only if the steps have not begun yet."""
         self._all = sorted([*self._all, extension], key=_position)  # a loop may read the old list
         self.reached = _overridden(hooks.reached for hooks in self._all)
-        self.substituted_steps = _overridden(hooks.substituted_steps for hooks in self._all)
         return extension
 
     def get[Kind: CallExtension](self, kind: type[Kind]) -> Kind | None:

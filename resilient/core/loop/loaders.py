@@ -17,7 +17,7 @@ from resilient.core.devices.generation import GenerationContext
 from resilient.core.loop.batch_hooks import BatchHooks, LoaderLinks
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.epochs import Epochs
-from resilient.core.loop.extension import CallExtensions, Objects
+from resilient.core.loop.extension import Objects
 from resilient.core.loop.steps import Steps
 from resilient.core.state.objects.nested import SEPARATOR
 from resilient.core.state.objects.plain import State
@@ -49,7 +49,6 @@ class Loaders:
         generation_context: GenerationContext,
         steps: Steps,
         epochs: Epochs,
-        extensions: CallExtensions,
         *,
         handled: set[str],
     ) -> None:
@@ -67,7 +66,7 @@ class Loaders:
             lambda: steps.has_loaders and not epochs.loaders,
             handled,
         )
-        self.links = LoaderLinks(extensions, self._at_request, self._first_passes, handled)
+        self.links = LoaderLinks(self._at_request, self._first_passes, handled)
 
     @property
     def protected(self) -> list[BatchHooks]:

@@ -144,6 +144,9 @@ class Steps:
         num_batches: the number of protected batches that the loop has received in this call.
         hooks: the extensions, and then the parts of the kernel that follow the steps. There are
             none before `begin` and after `close`.
+        before_vote: is called before this rank confirms the gradients of its step.
+        substituted_steps: returns the next run of steps whose batches are replaced, counted from
+            the given step.
     """
 
     def __init__(
@@ -156,6 +159,8 @@ class Steps:
         self.phase = StepPhase.BUILDING
         self.strategy = StepStrategy()
         self.hooks = StepListeners()
+        self.before_vote: Callable[[], None] = lambda: None
+        self.substituted_steps: Callable[[int], range] = lambda step: range(0)
         self.is_protected = self.has_loaders = self.has_own_checkpoints = False
         self.reports_early, self.has_stepped = True, False
         self.set_up_s: float | None = None
@@ -458,8 +463,7 @@ class Steps:
         """Confirm the gradients of the step, unless this rank has done so."""
         self.leave_with(None)
         self._leave_body()
-        for hook in self.hooks.before_vote:
-            hook()
+        self.before_vote()
         # Gloo gives no wrong gradients, so CPUs vote only for their wishes.
         step = self._context.step
         is_due = step + 1 >= self.votes.next_step or self.checkpoints.step == step

@@ -79,7 +79,8 @@ class Votes:
         next_step: the lowest of these steps in the newest vote.
         request: is called before each such vote. It learns whether the one before had a request,
             and returns whether this rank makes one. Only rank 0 may do so.
-        cause_of_abort: the error to report, if this rank has aborted the generation for it.
+        cause_of_abort: the error to report, if this rank has aborted the generation for it, or may
+            have caused the timeout of a collective.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class Votes:
         self.propose_next_step: Callable[[], int] = int
         self.next_step = self._read_next_step = 0
         self.request: Callable[[bool], bool] | None = None
-        self.cause_of_abort: ConfigError | None = None
+        self.cause_of_abort: Exception | None = None
         self._context, self._device = context, device
         self._generation, self._rank = generation_context.generation, generation_context.rank
         self._world_size = generation_context.world_size
@@ -343,7 +344,7 @@ class Votes:
             if num_compared < num_votes == self._num_votes and self._places:
                 patience_s, num_compared = min(2 * patience_s, _MAX_PATIENCE_S), num_votes
                 if (mistake := self._compare_places()) is not None:
-                    self.cause_of_abort = mistake
+                    self.cause_of_abort = self.cause_of_abort or mistake
                     client.abort(self._generation)
                     if not client.has_agent:
                         say(str(mistake))

@@ -121,10 +121,6 @@ class WorkerExtension:
 
     # ------------------------------------------------------------ after an error
 
-    def takes_back_call(self, call: TrainCall) -> bool:
-        """Return whether the job would go on after a mistake of the script in this call."""
-        return False
-
     def origin_of(self, error: BaseException) -> Origin:
         """Return where the error has come from, as far as this extension knows."""
         return Origin.PROCESS

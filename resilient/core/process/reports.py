@@ -132,8 +132,7 @@ class Reporter:
         if isinstance(error, RecordsLost):
             return error.request.as_error()
         steps, finding = call.steps, call.steps.finding
-        causes = (extension.cause_of_abort() for extension in call.extensions)
-        cause = next(filter(None, causes), steps.votes.cause_of_abort)
+        cause = steps.votes.cause_of_abort
         if finding is None and cause is not None:
             info = self._describe(dataclasses.replace(failed, error=cause, harm=Harm.NONE))
             return replace(info, frame=failure.describe(error).frame)

@@ -14,7 +14,6 @@ from resilient.core.loop.call import TrainCall
 from resilient.core.loop.epochs import AlreadyReturned
 from resilient.core.process import exits, failure, worker
 from resilient.core.process.caller import FailedPreamble
-from resilient.core.process.extension import WorkerExtension
 from resilient.core.process.process import connect
 from resilient.core.process.script import preamble
 from resilient.core.process.training import TrainingSpec
@@ -96,8 +95,9 @@ def _refusal_of_exit(error: SystemExit, call: TrainCall) -> ConfigError:
         return refusal.with_traceback(error.__traceback__)
     frames = traceback.extract_tb(error.__traceback__)
     advice = "Use `return` to end the function, or raise an exception"
-    extensions = call.context.extensions.all(WorkerExtension)
-    if failure.exit_code_of(error) and not any(one.takes_back_call(call) for one in extensions):
+    point = call.generation_context.resume_point
+    is_on_probation = point.is_of_other_code and call.context.step < point.first_public_step
+    if failure.exit_code_of(error) and not is_on_probation:
         advice = "The job ends with this exit code"
     if frames and frames[-1].filename == argparse.__file__:
         advice = "Parse the arguments before you call the train function"

@@ -2,7 +2,7 @@
 
 A generation calls the hooks of each `StateExtension` in this order:
 
-    Protected.protect   enter, own_objects, report, agree, after_load, restored
+    Protected.protect   own_objects, report, agree, after_load, restored
     each checkpoint     check_copy, checkpoint_begins
 
 All ranks call them at the same points, so those of `Protected.protect` may run collectives.
@@ -45,9 +45,6 @@ class StateExtension:
     """
 
     # ------------------------------------------------------------ the restore
-
-    def enter(self, resume_point: ResumePoint) -> None:
-        """Prepare for the restore of a new generation."""
 
     def own_objects(self) -> Mapping[str, Replicated]:
         """Return objects that are protected together with those of the script.

@@ -162,8 +162,6 @@ class Protected:
                 damaged.
         """
         extensions = self.extensions.each
-        for extension in extensions:
-            extension.enter(resume_point)
         registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
         if self.memory_checkpoints is not None:
             self.memory_checkpoints.stop()  # the tensors are about to be overwritten

@@ -181,7 +181,7 @@ class Anomalies(CallExtension):
         self._begin_step()
 
     def between_steps(self) -> None:
-        self._steps.leave_with(self._poison.refused)
+        self._steps.leave_with(self._protected.context.refused_copy)
 
     def check_state(self, *, waits: bool) -> None:
         steps = self._steps
@@ -202,10 +202,7 @@ class Anomalies(CallExtension):
 
     def finish(self) -> None:
         """Raise Interrupted if the train function has returned with a poisoned state."""
-        self._steps.leave_with(self._poison.refused or self._poison.in_committed())
-
-    def objection_to_copy(self) -> Finding | None:
-        return self._poison.refused
+        self._steps.leave_with(self._protected.context.refused_copy or self._poison.in_committed())
 
     def explain_error(self, error: BaseException) -> Finding | None:
         """Many scripts raise an error at a loss of NaN, which an earlier step has caused."""

@@ -32,8 +32,6 @@ class PoisonCheck(Replicated, StateExtension):
         is_on: False: no state counts as poisoned.
         accepted: the names of the tensors that had infinities from the start.
         at_start: a NaN in the state with which this start of the job begins.
-        refused: what has kept a copy of this generation from becoming a checkpoint. The thread
-            that makes the copy sets it.
     """
 
     NAME = "job.infinities"
@@ -41,7 +39,6 @@ class PoisonCheck(Replicated, StateExtension):
     def __init__(self, context: RankContext, live: LiveState, *, is_on: bool) -> None:
         self._context, self._live, self.is_on = context, live, is_on
         self.accepted: set[str] = set()
-        self.refused: Poison | None = None
         self.at_start: Poison | None = None
 
     def own_objects(self) -> dict[str, Replicated]:
@@ -50,7 +47,7 @@ class PoisonCheck(Replicated, StateExtension):
     def restored(self, resume_point: ResumePoint) -> None:
         """Accept the restored infinities, if this start has made no step yet. Collective."""
         point, committed = resume_point, self._live.committed
-        self.refused = self.at_start = None
+        self._context.refused_copy = self.at_start = None
         is_initial = not point.step or point.kind is ResumeKind.INITIAL
         if self.is_on and committed is not None and (point.is_start or is_initial):
             self.accepted.update(grades := Scan(committed.tensors()).grades())
@@ -85,7 +82,7 @@ class PoisonCheck(Replicated, StateExtension):
         return poison if poison and committed.verify() else None
 
     def check_copy(self, part: Part) -> CopyScan | None:
-        return CopyScan(self, part) if self.is_on else None
+        return CopyScan(self._context, part) if self.is_on else None
 
     def state_dict(self) -> dict[str, Any]:
         return dict.fromkeys(sorted(self.accepted), True)
@@ -97,16 +94,16 @@ class PoisonCheck(Replicated, StateExtension):
 class CopyScan(Scan):
     """The scan of a part. It needs nothing else, because a process without a rank may write it."""
 
-    def __init__(self, check: PoisonCheck, part: Part) -> None:
+    def __init__(self, context: RankContext, part: Part) -> None:
         snapshot = part.snapshot()
         super().__init__(_trained_in(snapshot))
-        self._check, self._step = check, snapshot.step
-        self._accepted: Any = part.metadata.objects.get(check.NAME, {})
+        self._context, self._step = context, snapshot.step
+        self._accepted: Any = part.metadata.objects.get(PoisonCheck.NAME, {})
 
     def objection(self) -> Poison | None:
         """Wait for the scan, and return why the part must not become a checkpoint, or None."""
         poison = _first(self._step, self.grades(), self._accepted)
-        self._check.refused = self._check.refused or poison
+        self._context.refused_copy = self._context.refused_copy or poison
         return poison
 
 

@@ -13,6 +13,7 @@ from resilient.core.patches import around, patch
 from resilient.core.protocol.events import WorkerRestored
 from resilient.core.protocol.steps import next_run
 from resilient.core.state.committed_step.closures import closure_in
+from resilient.core.state.manifest import Mesh
 from resilient.core.torch_private.tensors import runs_step_hooks, update_cell_of
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import InheritedSkips, NanPrecautions
@@ -28,6 +29,7 @@ class Skipping(CallExtension):
         self._skipped = call.context.protected.extensions[SkippedSteps]
         self._asked_at = -1  # the newest batch after which the script has read `job.is_skipped`
         self._patches = ExitStack()
+        call.steps.substituted_steps = lambda step: next_run(self._skipped.steps, step)
 
     @property
     def is_skipped(self) -> bool:
@@ -39,9 +41,6 @@ class Skipping(CallExtension):
         self._asked_at = self._steps.num_batches
         return self.is_skipped
 
-    def substituted_steps(self, step: int) -> range:
-        return next_run(self._skipped.steps, step)
-
     def check_objects(self, objects: Objects) -> None:
         has_optimizer = any(isinstance(value, Optimizer) for value in objects.values())
         if (
@@ -49,6 +48,9 @@ class Skipping(CallExtension):
             and not has_optimizer
         ):
             raise ConfigError("the job can skip a step only if job.protect() gets the optimizer")
+
+    def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
+        self._skipped.enter(self._place.resume_point)
 
     def restored(self, objects: Objects, step: int) -> None:
         check_skips(self._place.resume_point, self._skipped.loaded)

@@ -100,9 +100,6 @@ class Services(CallExtension):
     def finish(self) -> None:
         self.waits.finish()
 
-    def cause_of_abort(self) -> Exception | None:
-        return self.waits.cause_of_abort
-
     def close(self) -> None:
         self.waits.close()
         self.orders.end_call()

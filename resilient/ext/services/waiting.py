@@ -42,11 +42,9 @@ class ServiceWaits:
     """The calls of `job.wait` in one call of the train function.
 
     Attributes:
-        cause_of_abort: the error to report if a wait may have caused the timeout of a collective.
     """
 
     def __init__(self, context: ProcessContext, steps: Steps, caller: tuple[int, int]) -> None:
-        self.cause_of_abort: Exception | None = None
         self._context, self._steps = context, steps
         self._caller, self._abandoned = caller, context.extensions[ServicesWorker].abandoned
         self._patches = ExitStack()
@@ -135,11 +133,11 @@ class ServiceWaits:
         """Take the blame for a timeout of torch, and say if the wait costs the state."""
         # The other ranks may have entered their collective before this wait began.
         if waited_s >= (timeout_s := timeouts.shortest_of_torch_s()) / 2:
-            self.cause_of_abort = TimeoutError(
+            self._steps.votes.cause_of_abort = error = TimeoutError(
                 f"the service {name} has not answered in {waited_s:.0f} s, and a process group of "
                 f"the script has a timeout of {timeout_s:g} s"
             )
-            blame_service(self.cause_of_abort, name)
+            blame_service(error, name)
             ServiceRows(self._context.page).count(row, num_errors=1)
         if self._steps.is_made and self._steps.optimizers:
             warn(

@@ -1,7 +1,5 @@
 """Lets a training that has finished in an earlier job run again only for its result."""
 
-from collections.abc import Callable
-
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension
 from resilient.errors import ConfigError
@@ -21,14 +19,3 @@ class FinishedTraining(CallExtension):
                 "it makes a further step. Keep its number of steps, and test a condition for an "
                 "early stop at the top of the loop, from protected state"
             )
-
-
-class SkippedLoop(CallExtension):
-    """Calls a function in place of a loop whose train function has returned before. The function
-    may raise `AlreadyReturned`."""
-
-    def __init__(self, repeat: Callable[[], None]) -> None:
-        self._repeat = repeat
-
-    def skip_loop(self) -> None:
-        self._repeat()

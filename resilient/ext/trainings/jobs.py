@@ -29,7 +29,6 @@ from resilient.core.process.worker import WorkerLoop
 from resilient.core.protocol import startup, wire
 from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError, Interrupted, UnsupportedFormat
-from resilient.ext.trainings.call import SkippedLoop
 from resilient.ext.trainings.calls import Call
 from resilient.ext.trainings.early_return import EarlyReturn
 from resilient.ext.trainings.messages import NextTraining, TrainingAsked
@@ -96,7 +95,7 @@ class TrainingSequence:
         """Call the train function. If it has returned from within its loop before, it ends at this
         loop with `AlreadyReturned` and the same value."""
         early = EarlyReturn(self.trainings.num_passed + 1, call.generation_context.rank)
-        call.extensions.add(SkippedLoop(lambda: early.repeat(call.steps.step, call.device)))
+        call.epochs.at_skipped_loop = lambda: early.repeat(call.steps.step, call.device)
         value = function()
         if call.epochs.may_have_returned and not call.is_dry_run:
             early.note(call.steps.step + call.steps.is_made, value)

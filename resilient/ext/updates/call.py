@@ -33,8 +33,7 @@ class KeepForUpdate(CallExtension):
         """Keep the state, and raise Interrupted."""
         context, steps = self._call.context, self._call.steps
         is_kept = keep_for_update(context.protected)
-        for extension in self._call.extensions:
-            steps.leave_with(extension.objection_to_copy())
+        steps.leave_with(context.protected.context.refused_copy)
         steps.begin(step, hooks=[])
         if is_kept:  # or the next process would get a further copy
             context.protected.give_up()

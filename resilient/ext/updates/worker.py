@@ -51,7 +51,3 @@ class UpdatesWorker(WorkerExtension):
                 yield
         finally:
             CODE.end_set_up()
-
-    def takes_back_call(self, call: TrainCall) -> bool:
-        probation = UpdatePoint.of(call.generation_context.resume_point).probation
-        return probation is not None and self.context.step < probation.end_step

@@ -32,11 +32,11 @@ def train(protected: Protected, num_steps: int, point: ResumePoint = BEGINNING) 
 
 def test_the_order_of_the_hooks():
     calls, extension, protected = [], StateExtension(), Protected()
-    for name in "enter", "agree", "divided", "after_load", "restored":
+    for name in "agree", "after_load", "restored":
         setattr(extension, name, lambda *_, name=name: calls.append(name))
     protected.extensions.add([extension])
     train(protected, 1)
-    assert calls == ["enter", "agree", "divided", "after_load", "restored"]
+    assert calls == ["agree", "after_load", "restored"]
 
 
 class Reporting(StateExtension):

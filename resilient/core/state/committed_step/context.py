@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from resilient.core.protocol.mesh.axes import Axes
-from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.model import RankFinding, ResumeKind, ResumePoint
 from resilient.core.protocol.page import Page
 from resilient.core.state.copies.held_image import ImageHolder
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
@@ -52,6 +52,8 @@ class RankContext:
         own_axes: the axes of `mesh=`, on which the script keeps its replicas equal by itself.
             None: the job keeps them equal, if it has a mesh.
         first_public_step: nothing of an earlier step may leave this process.
+        refused_copy: what has kept a copy of this generation from becoming a checkpoint. The thread
+            that makes the copy sets it.
     """
 
     page: Page | None
@@ -78,6 +80,7 @@ class RankContext:
     lone_shard: int | None = 0
     own_axes: Axes | None = None
     first_public_step: int = 0
+    refused_copy: RankFinding | None = None
 
     def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
         """Take a place in a new generation."""

@@ -80,10 +80,10 @@ def test_only_copies_are_scanned_and_poison_never_displaces_the_newest(monkeypat
         scans, scan = [], finite._extremes_of
         monkeypatch.setattr(finite, "_extremes_of", lambda its: scans.append(job.step) or scan(its))
         job.train(25)
-        assert scans == [10, 20] and job.state.extensions[PoisonCheck].refused is None
+        assert scans == [10, 20] and job.state.context.refused_copy is None
         job.train(30, name, gradient)
         assert checkpoints.steps() == [20]
-        assert job.state.extensions[PoisonCheck].refused == Poison(30, f"model.{name}")
+        assert job.state.context.refused_copy == Poison(30, f"model.{name}")
 
 
 def test_a_rank_without_memory_for_a_copy_writes_no_poison(tmp_path):
@@ -91,6 +91,4 @@ def test_a_rank_without_memory_for_a_copy_writes_no_poison(tmp_path):
     for gradient in 1.0, torch.nan:
         job.train(1, gradient=gradient)
         persist(job.state, tmp_path, keep=1)
-    assert steps_in(tmp_path) == [1] and job.state.extensions[PoisonCheck].refused == Poison(
-        2, "model.w"
-    )
+    assert steps_in(tmp_path) == [1] and job.state.context.refused_copy == Poison(2, "model.w")
