@@ -377,7 +377,7 @@ class TrainCall:
         if is_stopped or self.context.client.deferred_exit is not None:
             steps.checkpoints.stop_if_due()
         steps.check()
-        protected.publish_all_steps()  # the leader decides about this result
+        protected.context.first_public_step = 0  # the leader decides about this result
 
     def _say_if_idle(self) -> None:
         """Say why a start from a checkpoint has made no step."""

@@ -131,7 +131,7 @@ class Checkpoints:
         is_wished = self._votes.is_flagged if self._place.has_peers else self.has_wish()
         return (
             is_wished
-            or step <= max(point.step + FIRST_STEPS, self._protected.first_public_step)
+            or step <= max(point.step + FIRST_STEPS, self._protected.context.first_public_step)
             or step in (point.report_step, self.needed_step)
             or step in self._near_fault
             or is_comparison_due(step)
@@ -221,7 +221,9 @@ class Checkpoints:
 
         # The tensors may not last until the next vote, and they may be the only copy.
         self._memory.note_cost(time.monotonic() - began_s)
-        is_lost, stops = protected.reduce([not protected.live.lasts_until_optimizer, self._stops])
+        is_lost, stops = protected.context.reduce(
+            [not protected.live.lasts_until_optimizer, self._stops]
+        )
         if is_lost and stops:
             self.confirm()
         elif is_lost and is_written and self.disk is not None:
@@ -243,7 +245,7 @@ class Checkpoints:
         # Without a copy in memory, a stop after the batches of an epoch would find no recent step.
         is_needed = step == self.needed_step or self.forecast.is_before_end(step)
         has_copy = self._memory.is_on or self._protected.live.keeps_copy
-        is_needed = not has_copy and any(self._protected.reduce([is_needed]))
+        is_needed = not has_copy and any(self._protected.context.reduce([is_needed]))
         return self.disk is not None and self.disk.begin(
             step, is_needed=is_needed, replaces=replaces
         )
@@ -315,7 +317,7 @@ class Checkpoints:
         protected = self._protected
         if self.step != self._context.step:
             self.take()
-        elif any(protected.reduce([protected.result.is_newer])):
+        elif any(protected.context.reduce([protected.result.is_newer])):
             protected.live.num_sections += 1
             self.take()
         else:
@@ -337,7 +339,10 @@ class Checkpoints:
         if step in (place.resume_point.step, self._reported_step):
             return
         is_first = self._reported_step < 0
-        if is_first or step in (place.resume_point.report_step, self._protected.first_public_step):
+        if is_first or step in (
+            place.resume_point.report_step,
+            self._protected.context.first_public_step,
+        ):
             self._reported_step, num_bytes = step, self._protected.num_bytes
             client.send(ev.WorkerStepped(wire.SELF, place.generation, step, num_bytes))
         if is_first and place.local_rank == 0:

@@ -145,7 +145,7 @@ class DiskTrigger:
         for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
             if not survey.is_busy:
                 break
-            self._protected.progress()
+            self._protected.context.progress()
             time.sleep(_POLL_S)
             self._context.check(self._generation_context.generation)
             survey = self._saver.survey(step, lists=not is_due)

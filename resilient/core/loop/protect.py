@@ -250,7 +250,7 @@ def _is_rest_of_mesh(call: TrainCall) -> bool:
     protected, point = call.context.protected, call.generation_context.resume_point
     if call.generation_context.world_size > 1:
         return False
-    parts = protected.parts_of(point)
+    parts = protected.sources.parts_of(point)
     old = protected.placement, *(part.manifest.placement for part in parts)
     return any(placement.has_mesh for placement in old)
 

@@ -59,7 +59,7 @@ class DiskOrders:
         if start.rank == 0 and point.kind is not ResumeKind.MEMORY:
             self._wait_for_claim(start)
         if point.precautions.goes_back:  # no checkpoint may appear after the newer ones are gone
-            self._context.protected.wait_for_writer()
+            self._context.protected.context.wait_for_writer()
         if (self.durable_step() or 0) > point.step:  # the job has given that checkpoint up
             self._context.page.set_durable_step(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
@@ -111,7 +111,7 @@ class DiskOrders:
     def _report_checkpoint(self, order: ScanCheckpoints) -> None:
         """Report the newest checkpoint. A rank on another node may have written it."""
         try:
-            self._context.protected.wait_for_writer(WRITER_WAIT_S)
+            self._context.protected.context.wait_for_writer(WRITER_WAIT_S)
             step = self._find_checkpoint(order.damaged_steps, order.last_step)
             answer = Persisted(wire.SELF, step)
         except Exception as error:

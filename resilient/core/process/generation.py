@@ -61,10 +61,10 @@ class RankGeneration:
         client.release()  # there is an order, so every rank has left its generation or is dead
         client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
         client.page.enter(start.generation)
-        context.protected.set_location(start.node, start.rack)
+        context.protected.context.node, context.protected.context.rack = start.node, start.rack
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
-            context.protected.send_records_to(record_transfer.RecordSender(connect))
+            context.protected.records.send_to(record_transfer.RecordSender(connect))
         for extension in self._extensions:
             extension.enter(start)
 

@@ -48,7 +48,7 @@ _Check = Callable[[], None]
 def _pair(store: dist.Store, rank: int, state: Protected, timeout_s: float = _TIMEOUT_S) -> Link:
     """Return the link of a donor, which is rank 0, and its receiver."""
     group = dist.ProcessGroupGloo(store, rank, 2, timedelta(seconds=timeout_s))
-    return Link(group, progress=state.progress)
+    return Link(group, progress=state.context.progress)
 
 
 def _records_of(state: Protected, step: int) -> Part:
@@ -73,8 +73,8 @@ def _receive(pair: Link) -> list[Part]:
 
 def _borrow(state: Protected, received: Sequence[Part]) -> None:
     *parts, last = received
-    state.borrow_parts(parts)
-    state.borrow_records((last.manifest.step, data) for data in last.metadata.objects[_RECORDS])
+    state.sources.borrowed.extend(parts)
+    state.records.borrow((last.manifest.step, data) for data in last.metadata.objects[_RECORDS])
 
 
 # ---------------------------------------------------------------- at the beginning of a generation
@@ -88,7 +88,7 @@ def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protec
         resume_point: the resume point of the generation.
     """
     pair = _pair(dist.PrefixStore(f"resilient/donor{donor}", store), 0, state)
-    _send(pair, [*state.parts_of(resume_point), _records_of(state, resume_point.step)])
+    _send(pair, [*state.sources.parts_of(resume_point), _records_of(state, resume_point.step)])
 
 
 def take(store: dist.Store, donor: int, state: Protected, check: _Check) -> None:
@@ -113,7 +113,7 @@ def hand_over_state(order: ev.GiveState, state: Protected, has_order: Callable[[
         RuntimeError, Interrupted: the transfer has failed, or was given up.
     """
     hand_over = order.hand_over
-    parts = state.parts_of(hand_over.resume_point) if hand_over.has_shards else []
+    parts = state.sources.parts_of(hand_over.resume_point) if hand_over.has_shards else []
     records = _records_of(state, hand_over.resume_point.step)
 
     def send(check: _Check) -> None:

@@ -91,7 +91,7 @@ def start_again(
             if inherited_fds:  # the host may have no room for a second copy
                 image_fd, image = inherited_fds[1], _inherited_image(inherited_fds, last_step)
             else:
-                parts = context.protected.parts()
+                parts = context.protected.sources.parts()
                 parts = [part for part in parts if part.manifest.step <= last_step]
                 holder = context.protected.image_holder
                 heap.return_freed_memory()  # the image gets these pages, and needs no further ones
@@ -185,9 +185,9 @@ def continue_order(fds: Sequence[int], context: ProcessContext) -> wire.Start | 
     context.step, context.first_random_state = rest.step, rest.generators
     start = wire.decode_from_agent(rest.order)
     assert isinstance(start, wire.Start)
-    context.protected.borrow_records(rest.records)
+    context.protected.records.borrow(rest.records)
     context.protected.records.in_process = dict(rest.own_records)
-    context.protected.borrow_parts(rest.image.open(fds[1]))
+    context.protected.sources.borrowed.extend(rest.image.open(fds[1]))
     for fd in fds:
         os.close(fd)
     return start

@@ -39,7 +39,7 @@ class Reporter:
         context = self._context
         context.protected.finish_copies()
         copies = context.protected.state_copies()
-        context.protected.end_sending()
+        context.protected.records.end_sending()
         durable = self._durable_step()
         context.page.act(Activity.FINISHED)
         self._client.send(
@@ -64,7 +64,7 @@ class Reporter:
         if failed.harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
         copies = self._find_state_copies(call)
-        context.protected.end_sending()
+        context.protected.records.end_sending()
         for extension in self._extensions:
             extension.reached("stopping")
         is_own = False
@@ -168,7 +168,7 @@ class Reporter:
         """
         context = self._context
         report = self._failed(info, ())
-        context.protected.end_sending()
+        context.protected.records.end_sending()
         self._client.send(report)
         exits.show_traceback(error)
         exits.give_up_rank(f"the device is lost ({info.harm.value})")

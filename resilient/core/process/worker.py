@@ -220,7 +220,7 @@ class WorkerLoop:
         check = functools.partial(self.context.check, order.generation)
         try:
             check()
-            if self.context.protected.finds_damage():
+            if self.context.protected.sources.finds_damage():
                 exits.give_up_rank("the state has changed since its commit")
             store = connect_to_store(client, order, check)
             idle_rank_transfer.give(store, order.donor, order.resume_point, self.context.protected)

@@ -26,7 +26,7 @@ def to_broadcast_again(tensors: list[Tensor], group: Any, protected: Protected) 
     """Return the tensors that DDP broadcasts after a fault. All ranks of the group call this."""
     if not tensors:
         return []
-    is_needless = protected.needs_first_weights is False  # a new process does not know
+    is_needless = protected.context.needs_first_weights is False  # a new process does not know
     live = protected.live
     here = [True] * len(tensors) if is_needless else live.keeps(tensors)
     anywhere = torch.tensor(here, dtype=torch.int32, device=tensors[0].device)

@@ -5,13 +5,11 @@ and creates new modules and optimizers. `Protected` restores the state of a chec
 them.
 
 The classes in committed_step/ do the work. This module has the sequences in which several of them
-take part: entering a generation, reading a checkpoint, and leaving the generation. It also has the
-methods that the worker and most other callers need. A class that works closely with one of the
-parts, such as `memory` or `replay`, takes this part when it is created.
+take part: entering a generation, reading a checkpoint, and leaving the generation. For
+everything else, callers use a part directly, such as `context`, `sources` or `records`.
 """
 
-import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
@@ -40,7 +38,6 @@ from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.part_files import estimate_bytes
 from resilient.core.state.manifest import Mesh, Placement
 from resilient.core.state.objects.registry import ProtectedObjects
-from resilient.core.state.parts import Part
 from resilient.core.state.small_state.rank_state import (
     RankState,
 )
@@ -48,7 +45,6 @@ from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
-    from resilient.core.protocol.record_transfer import RecordSender
     from resilient.core.state.committed_step import disk
 else:
     disk = on_demand.module("resilient.core.state.committed_step.disk")
@@ -279,7 +275,9 @@ class Protected:
         open.
         """
         self.memory.end_training()
-        if self.live.committed is not None and not self.may_publish(self.live.committed.step):
+        if self.live.committed is not None and not self.context.may_publish(
+            self.live.committed.step
+        ):
             self.sources.give_up()
         if (committed := self.live.committed) is not None:
             self.replay.undo_writes(committed)
@@ -306,61 +304,10 @@ class Protected:
             self.context.memory_checkpoints.unmap()
             self.context.memory_checkpoints.memory.close_when_unused()
 
-    # ------------------------------------------------------------ between two generations
-
     def finish_copies(self) -> None:
         """Complete the copies in progress, because the train function has returned."""
         if self.memory_checkpoints is not None:
             self.memory_checkpoints.finish()
-
-    def finds_damage(self) -> bool:
-        """Return whether the own part has changed since it was verified last."""
-        return self.sources.finds_damage()
-
-    def give_up(self) -> None:
-        """Forget the own part and the borrowed parts, so that their memory can be freed."""
-        self.sources.give_up()
-
-    def parts(self) -> list[Part]:
-        """Return the parts that would end with this process; see `Sources.parts`."""
-        return self.sources.parts()
-
-    def parts_of(self, resume_point: ResumePoint) -> list[Part]:
-        """Return one part for each shard of the resume point that this process can read."""
-        return self.sources.parts_of(resume_point)
-
-    def borrow_parts(self, parts: Iterable[Part]) -> None:
-        """Keep these parts of another process until the next restore."""
-        self.sources.borrowed += parts
-
-    def borrow_records(self, records: Iterable[tuple[int, bytes]]) -> None:
-        """Keep these records of any ranks, each after its step, until a restore is complete."""
-        self.records.borrow(records)
-
-    def send_records_to(self, sender: RecordSender) -> None:
-        """Send the records of this rank to the next node, until `end_sending`."""
-        self.records.send_to(sender)
-
-    def end_sending(self) -> None:
-        self.records.end_sending()
-
-    # ------------------------------------------------------------ the place among the ranks
-
-    def set_location(self, node: int, rack: int) -> None:
-        """Note the position of this node in the ring of the next generation, and its rack."""
-        self.context.node, self.context.rack = node, rack
-
-    def peers(self) -> Any:
-        """Return the process group of all ranks, or None if this rank is alone."""
-        return self.context.peers()
-
-    def reduce(self, words: Sequence[int]) -> Sequence[int]:
-        """Return the maximum of each of these numbers over all ranks. Collective."""
-        return self.context.reduce(words)
-
-    def progress(self) -> None:
-        """Tell the agent that this rank still makes progress."""
-        self.context.progress()
 
     @property
     def placement(self) -> Placement:
@@ -368,46 +315,13 @@ class Protected:
         return self.live.placement
 
     @property
-    def needs_first_weights(self) -> bool | None:
-        """Whether a set-up has needed the weights that DDP broadcasts. None: it is not known."""
-        return self.context.needs_first_weights
-
-    def keep_copies(self, local_group: int) -> None:
-        """Copy the tensors after each step, because groups of ranks train on their own in between.
-
-        Args:
-            local_group: a number that the ranks with the same optimizer state share.
-        """
-        self.context.local_group = local_group
-
-    # ------------------------------------------------------------ the step in progress
-
-    @property
     def registry(self) -> ProtectedObjects | None:
         """The objects of the current generation. It is None between two generations."""
         return self.live.registry
 
-    # ------------------------------------------------------------ what may leave the process
-
-    def may_publish(self, step: int) -> bool:
-        """Return whether anything of this step may leave the process, as a record or as a copy."""
-        return self.context.may_publish(step)
-
-    @property
-    def first_public_step(self) -> int:
-        """The first step that `may_publish`."""
-        return self.context.first_public_step
-
-    def publish_all_steps(self) -> None:
-        self.context.first_public_step = 0
-
     @property
     def memory_checkpoints(self) -> MemoryCheckpoints | None:
         return self.context.memory_checkpoints
-
-    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
-        """Wait for the checkpoints that the writer process of this node is writing."""
-        self.context.wait_for_writer(timeout_s)
 
 
 for _hook in (Protected.begin_change, LiveState.note_update):  # `optimizer.step` may be compiled

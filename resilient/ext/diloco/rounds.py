@@ -52,7 +52,7 @@ class Rounds:
         ranks = [other for other, words in enumerate(gather_words([node], None)) if words == [node]]
         size = options.group_size or len(ranks)
         first = ranks.index(rank) // size * size
-        protected.keep_copies(ranks[first])
+        protected.context.local_group = ranks[first]
         group = dist.new_group(ranks[first : first + size], use_local_synchronization=True)
         assert isinstance(group, dist.ProcessGroup)  # this rank is a member
         self.group = group
@@ -137,7 +137,7 @@ class Rounds:
                     param.grad = part.view(param.shape).to(param.dtype)
             self._outer.step()  # it leaves out the parameters without a gradient
             self._outer.zero_grad()
-            self._protected.progress()
+            self._protected.context.progress()
         for param, gradient in zip(params, inner_gradients, strict=True):
             param.grad = gradient
 

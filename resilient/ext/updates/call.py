@@ -36,7 +36,7 @@ class KeepForUpdate(CallExtension):
         steps.leave_with(context.protected.context.refused_copy)
         steps.begin(step, hooks=[])
         if is_kept:  # or the next process would get a further copy
-            context.protected.give_up()
+            context.protected.sources.give_up()
         context.page.act(Activity.PERSISTING)  # a change of the leader is no hang
         context.client.wait_abort(self._call.generation_context.generation, threading.TIMEOUT_MAX)
         steps.check()
@@ -55,7 +55,9 @@ class ProbationSteps(CallExtension):
             self._hooks.enter_context(optimizer.register_step_post_hook(self._after_optimizer))
 
     def _after_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
-        if not self._has_optimized and not self._context.protected.may_publish(self._context.step):
+        if not self._has_optimized and not self._context.protected.context.may_publish(
+            self._context.step
+        ):
             # A gradient scaler always calls a fused optimizer, whose kernel leaves the step out.
             self._has_optimized = not getattr(optimizer, "found_inf", None)
 
@@ -63,7 +65,7 @@ class ProbationSteps(CallExtension):
         """Let no rank end the last step of a probation before all states are known to be finite.
         Collective."""
         steps = self._steps
-        if self._context.step + 1 != self._context.protected.first_public_step:
+        if self._context.step + 1 != self._context.protected.context.first_public_step:
             return
         if steps.optimizers and steps.strategy.ends_with_update and not self._has_optimized:
             # A gradient scaler or the script would keep a NaN out of the state for ever.

@@ -16,7 +16,7 @@ class CodeComparison(StateExtension):
     """Raises ConfigError in a restore if the ranks run different code."""
 
     def __init__(self, protected: Protected) -> None:
-        self._peers = protected.peers
+        self._peers = protected.context.peers
         self._description = b""
 
     def report(self) -> bytes:

@@ -216,4 +216,4 @@ def test_the_last_checkpoint_lacks_what_the_code_after_the_loop_writes(tmp_path:
         model.weight.data.zero_()
         job._call.finish()
     assert process.steps_offered() == [11]
-    assert torch.equal(protected.parts()[0].tensors["model.weight"], trained)
+    assert torch.equal(protected.sources.parts()[0].tensors["model.weight"], trained)

@@ -54,7 +54,7 @@ class Rank(Process):
 
     def train_until(self, step: int) -> None:
         while self.job.step < step:
-            self.context.protected.wait_for_writer()
+            self.context.protected.context.wait_for_writer()
             self.training.step()
             self.job.commit()
 

@@ -213,7 +213,7 @@ class Evidence(CallExtension):
     def _of_all(self) -> _Knowledge:
         """Return what the ranks know together. Collective."""
         messages = [encode(self._own())]
-        if (group := self._protected.peers()) is not None:
+        if (group := self._protected.context.peers()) is not None:
             messages = gather_merged(messages[0], group, lambda some: encode(_joined(some)))
         self._earlier = list((known := _joined(messages)).suspicions)
         return known
@@ -225,7 +225,7 @@ class Evidence(CallExtension):
         point = self._point
         place = self._place
         options = StorageSettings.of(self._context.settings).checkpoints
-        values, group = checksums.read(self._protected.live), self._protected.peers()
+        values, group = checksums.read(self._protected.live), self._protected.context.peers()
         names = checksums.names_of_all(values, group)
         sums = checksums.of_all(values, names, place.rank, group)
         on_disk = steps_in(options.directory) if options and not place.rank else []
@@ -350,7 +350,7 @@ class Evidence(CallExtension):
         """Compare, if the train function has returned within the repeated steps. Collective."""
         if (running := self._running) is not None:
             may_be_old_stop = self.ignores_stop()
-            (has_stopped,) = self._protected.reduce([is_stopped])
+            (has_stopped,) = self._protected.context.reduce([is_stopped])
             if self._values is not None or not has_stopped:
                 self._compare(running)
             else:
@@ -366,7 +366,7 @@ class Evidence(CallExtension):
         self._skipped_saves.close()
         differing: Checksums = ((_LAST_STEP, self._context.step),)
         if self._values is not None:
-            group, rank = self._protected.peers(), self._place.rank
+            group, rank = self._protected.context.peers(), self._place.rank
             sums = checksums.of_all(self._values, expected, rank, group)
             differing = tuple(
                 (name, checksum) for name, checksum in sums if checksum != expected[name]
@@ -404,14 +404,14 @@ class Evidence(CallExtension):
             [] if self._has_ended_batches else [suspicion.name for suspicion in known.suspicions]
         )
         late = names and read_after_batches(names, sys._getframe())
-        if any(self._protected.reduce([bool(late)])):
+        if any(self._protected.context.reduce([bool(late)])):
             reason = f"The steps collect {', '.join(late) or 'it'} for the code after the batches"
             self._refuse(running, known, reason)
 
     def _why_inexact(self, running: Recomputation, known: _Knowledge) -> str:
         """Return why the repeated steps may differ although no value is lost, or "".
         Collective."""
-        if any(self._protected.reduce([self._has_read_newer])):
+        if any(self._protected.context.reduce([self._has_read_newer])):
             return "the repeated steps read a file that they also write"
         if not self._point.step:
             return "the training has given another result when it began again at step 0"
