@@ -275,8 +275,8 @@ def show_effect(effect: ev.Effect) -> str:
             return f"abort {generation}: {show_workers(workers)}"
         case ExcuseRanks(generation):
             return f"excuse {generation}"
-        case ev.PauseGeneration(generation, workers, has_time):
-            return f"pause {generation}: {show_workers(workers)}{'; after the step' * has_time}"
+        case ev.PauseGeneration(generation, workers):
+            return f"pause {generation}: {show_workers(workers)}"
         case ev.DumpStacks(workers):
             return f"dump {show_workers(workers)}"
         case ev.TerminateWorker(worker, signum):

@@ -1078,11 +1078,9 @@ def never_grows(right: Callable[..., float | None], state: JobState) -> None:
 
 
 @mistake((transitions, "pause"), seed=0, family="growth")
-def grows_without_a_pause(
-    right: Callable[..., None], draft: DecisionDraft, reason: str, *, has_time: bool = False
-) -> None:
+def grows_without_a_pause(right: Callable[..., None], draft: DecisionDraft, reason: str) -> None:
     """The ranks are aborted for a scale-up, as if they always had their last step."""
-    (orders.abort if has_time else right)(draft, reason)
+    (orders.abort if reason == "adding standby nodes" else right)(draft, reason)
 
 
 # ---------------------------------------------------------------- roll-backs

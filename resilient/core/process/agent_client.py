@@ -83,7 +83,6 @@ class AgentClient:
         got_sigterm: this process has got SIGTERM.
         deferred_exit: what a signal handler of the script has raised; see `defer_exits`.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
-        is_unfit, has_time: what this message has said.
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.

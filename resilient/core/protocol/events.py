@@ -574,15 +574,10 @@ class AbortGeneration(Effect, frozen=True):
 
 
 class PauseGeneration(Effect, frozen=True):
-    """Let these workers leave the generation at the next point at which an abort loses no step.
-
-    Attributes:
-        has_time: see `wire.Pause`.
-    """
+    """Let these workers leave the generation at the next point at which an abort loses no step."""
 
     generation: int
     workers: tuple[Worker, ...]
-    has_time: bool = False
 
     def shares(self) -> Iterable[tuple[str, Effect]]:
         return _shares_by_workers(self)

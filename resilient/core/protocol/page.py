@@ -38,7 +38,7 @@ _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _DURABLE_STEP,
 )
 _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(10, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
-_OPEN_STEP, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
+_NUM_SHARDS, _NEEDED_BYTES, _NUM_OWN_SHARDS, _SHARDS = range(21, 25)
 _WAITS_WITH_GIL, _ABORT_SEMAPHORE = 31, 32  # the semaphore takes four words
 
 MAX_OWN_SHARDS = 4
@@ -81,7 +81,7 @@ class Reading:
 
     Attributes:
         generation: -1 before the first generation.
-        step: the number of committed steps, without a provisional one.
+        step: the number of committed steps.
         progress_ns: the time of the last sign of progress.
         section: the name of the section that is running, or "".
         section_timeout_ns: the hang timeout of this section. 0: the usual one.
@@ -92,8 +92,6 @@ class Reading:
         commit_ns: the time of the last commit, or 0.
         total_steps: the step with which the training loop will end; 0 if it is not known.
         loss: the newest value of `job.log(loss=...)`, if there is a finite one.
-        finished_step: the number of steps whose code the script has run to its end. None: the last
-            one is provisional, so only its record can tell.
         shards: the parts of the state that the worker has.
         num_shards: the number of different parts of the state; 0 before it is protected.
     """
@@ -110,7 +108,6 @@ class Reading:
     commit_ns: int
     total_steps: int
     loss: float | None
-    finished_step: int | None
     shards: tuple[int, ...]
     num_shards: int
 
@@ -193,18 +190,9 @@ class Page:
     def commit(self, step: int) -> None:
         """Record a commit. step: the number of committed steps, including this one."""
         now = time.monotonic_ns()
-        self.words[_STEP], self.words[_IS_PROVISIONAL] = step, False
+        self.words[_STEP] = step
         self.words[_COMMIT_NS] = now
         self.words[_PROGRESS_NS] = now
-
-    def commit_provisionally(self) -> None:
-        """Show that the script is one step further than the page says, until `commit`."""
-        self.words[_IS_PROVISIONAL] = True
-        self.words[_PROGRESS_NS] = time.monotonic_ns()
-
-    @property
-    def has_provisional_step(self) -> bool:
-        return bool(self.words[_IS_PROVISIONAL])
 
     def add_times(self, times: StepTimes) -> None:
         """Show the times of the step that is about to be committed."""
@@ -214,7 +202,7 @@ class Page:
 
     def set_step(self, step: int) -> None:
         """Set the number of committed steps after a restore, which is not a commit."""
-        self.words[_STEP], self.words[_IS_PROVISIONAL] = step, False
+        self.words[_STEP] = step
 
     def set_total_steps(self, num_steps: int) -> None:
         self.words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
@@ -226,10 +214,6 @@ class Page:
 
     def set_needed_bytes(self, num_bytes: int) -> None:
         self.words[_NEEDED_BYTES] = num_bytes
-
-    def set_open_step(self, step: int) -> None:
-        """Show that the body of the loop goes on after the commit of this step. 0: it has ended."""
-        self.words[_OPEN_STEP] = step
 
     def set_shards(self, shards: Sequence[int], num_shards: int) -> None:
         for index, shard in enumerate(shards, _SHARDS):
@@ -287,7 +271,6 @@ class Page:
         activity = words[_ACTIVITY]
         durable = words[_DURABLE_STEP]
         (loss,) = struct.unpack("d", struct.pack("q", words[_LOSS]))
-        finished_step = (words[_OPEN_STEP] or words[_STEP] + words[_IS_PROVISIONAL] + 1) - 1
         return Reading(
             generation=words[_GENERATION],
             step=words[_STEP],
@@ -301,7 +284,6 @@ class Page:
             commit_ns=words[_COMMIT_NS],
             total_steps=words[_TOTAL_STEPS],
             loss=loss if math.isfinite(loss) else None,
-            finished_step=finished_step if finished_step <= words[_STEP] else None,
             shards=tuple(words[_SHARDS : _SHARDS + MAX_OWN_SHARDS])[: words[_NUM_OWN_SHARDS]],
             num_shards=words[_NUM_SHARDS],
         )

@@ -182,12 +182,10 @@ class Pause(FromAgent, frozen=True):
 
     Attributes:
         is_unfit: the device has failed a health check, so the rank must begin no further update.
-        has_time: the ranks may complete the step in progress, unless it ends an epoch.
     """
 
     generation: int
     is_unfit: bool = False
-    has_time: bool = False
 
 
 class FindCollective(FromAgent, frozen=True):

@@ -403,16 +403,6 @@ def test_who_is_behind_the_section_is_not_excused() -> None:
     assert hung is not None and hung.workers == (A, B) and hung.step == 3
 
 
-def test_who_has_not_read_its_verdict_is_not_behind() -> None:
-    bench = Bench(A, B, hang_timeout_s=5.0)
-    bench.enter(A, B)
-    bench.train(A, B, num_steps=3, step_s=0.5)
-    bench.commit(A)
-    bench.set(A, activity=d.Activity.SECTION, section="evaluate", section_timeout_s=300.0)
-    bench.set(B, has_provisional_step=True)
-    assert bench.wait(6.0) is None
-
-
 def test_a_finished_worker_waits_as_long_as_it_likes() -> None:
     bench = Bench(A, B, hang_timeout_s=5.0)
     bench.enter(A, B)

@@ -334,9 +334,7 @@ class WorkerPool:
         members = self.plan.members if self.plan else []
         unfit = {member.worker for member in members if member.slot.local_rank in self.unfit_slots}
         for worker in order.workers:
-            self.processes.send(
-                worker, wire.Pause(order.generation, worker in unfit, order.has_time)
-            )
+            self.processes.send(worker, wire.Pause(order.generation, worker in unfit))
 
     def abort(self, generation: int, workers: Sequence[Worker], reason: str) -> None:
         """Tell these workers to leave this generation and all older ones."""

@@ -108,7 +108,6 @@ class Pulse:
         section, section_timeout_s: the current section, and its own limit; 0 if there is none.
         ticks: number of optimizer steps of an unmodified script.
         is_stopped: a signal has stopped the process, or a data worker for which it waits.
-        has_provisional_step: its script is one step further than `step` says.
     """
 
     worker: Worker
@@ -122,7 +121,6 @@ class Pulse:
     ticks: int = 0
     is_stopped: bool = False
     sight: Sight = _UNSEEN
-    has_provisional_step: bool = False
 
 
 class LongWork(NamedTuple):
@@ -593,7 +591,7 @@ def _is_excused(late: _Case, cases: list[_Case]) -> bool:
         case.has_own_limit
         and not _is_late(case)
         and case.limit_s > late.limit_s
-        and case.pulse.step <= late.pulse.step + late.pulse.has_provisional_step
+        and case.pulse.step <= late.pulse.step
         for case in cases
         if case is not late
     )

@@ -53,7 +53,7 @@ def abort(draft: DecisionDraft, reason: str) -> None:
         draft.why(reason)
 
 
-def pause(draft: DecisionDraft, reason: str, by_s: float = inf, *, has_time: bool = False) -> None:
+def pause(draft: DecisionDraft, reason: str, by_s: float = inf) -> None:
     """End a healthy generation without losing a step. Every planned event does so.
 
     An abort can come when only some shards have made a step, or when all ranks have changed their
@@ -62,7 +62,6 @@ def pause(draft: DecisionDraft, reason: str, by_s: float = inf, *, has_time: boo
 
     Args:
         by_s: when to abort the generation after all. Of several calls, the earliest time counts.
-        has_time: see `wire.Pause`.
     """
     state = draft.state
     assert state.plan is not None
@@ -74,7 +73,7 @@ def pause(draft: DecisionDraft, reason: str, by_s: float = inf, *, has_time: boo
     if not state.generation.pause_reason:
         draft.set_generation(pause_reason=reason)
         workers = tuple(state.workers_of(draft.inside()))
-        draft.do(ev.PauseGeneration(state.plan.generation, workers, has_time))
+        draft.do(ev.PauseGeneration(state.plan.generation, workers))
         draft.why(reason)
     draft.set_generation(pause_by_s=by_s)
     draft.set(wait=Wait(WaitKind.PAUSE, "the ranks to pause", by_s) if by_s < inf else None)

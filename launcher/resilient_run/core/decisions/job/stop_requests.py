@@ -23,7 +23,6 @@ even if a repeat of its request comes later, or reaches another leader.
 """
 
 from collections.abc import Sequence, Set
-from math import inf
 
 from msgspec.structs import replace
 
@@ -137,11 +136,7 @@ def pause_for_signals(draft: DecisionDraft) -> bool:
     signalled = (state.records.asked & state.plan.nodes) - state.records.drained
     if known := signalled & state.node_drains.keys():
         by_s = min(state.node_drains[node].pause_by_s for node in known)
-        # An abort within the optimizer could cost shards, so the step must fit with a margin.
-        # The host of a GPU may have cast the vote of this step already.
-        num_steps = 2.5 if state.footprint.has_device else 1.5
-        has_time = draft.now_s + num_steps * (state.usual_step_s or inf) < by_s
-        pause(draft, begin_hand_over(draft), by_s, has_time=has_time)
+        pause(draft, begin_hand_over(draft), by_s)
     elif signalled:
         pause_soon(draft, begin_hand_over(draft))
     return bool(signalled)

@@ -435,7 +435,7 @@ def _advance_running(draft: DecisionDraft) -> None:
         draft.set(wait=Wait(WaitKind.SCALE_UP, "the time to add the standby nodes", due_s))
     else:
         draft.set(wait=None)
-        pause(draft, "adding standby nodes", has_time=True)
+        pause(draft, "adding standby nodes")
 
 
 _ADVANCE: dict[Phase, Callable[[DecisionDraft], None]] = {
