@@ -39,10 +39,7 @@ MAX_NAME_BYTES = 100
 
 
 class ServiceWaits:
-    """The calls of `job.wait` in one call of the train function.
-
-    Attributes:
-    """
+    """The calls of `job.wait` in one call of the train function."""
 
     def __init__(self, context: ProcessContext, steps: Steps, caller: tuple[int, int]) -> None:
         self._context, self._steps = context, steps
