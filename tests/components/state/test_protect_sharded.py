@@ -399,8 +399,8 @@ def enter_the_same_mesh(rank: int) -> None:
     assert addresses[0][:-1] == addresses[1][:-1] == addresses[2][:-1]
 
 
-def end_a_section_alone(rank: int) -> float:
-    """Only the shard of rank 1 is from after a section with a new rate, and in a new process."""
+def end_a_section_alone(rank: int) -> ResumePoint | None:
+    """Only the shard of rank 1 is from after a section with a new rate."""
     entries, model = Entries(rank), sharded_net()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
     entries.enter((1, 2, 1), model=model, optimizer=optimizer)
@@ -410,16 +410,11 @@ def end_a_section_alone(rank: int) -> float:
     if rank == 1:
         optimizer.param_groups[0]["lr"] = 0.5
         checkpoint_section(entries.state)
-        parts, entries.state = entries.state.sources.parts(), Protected()
-        entries.state.sources.borrowed = parts
-    resume_point, model = entries.leave(), sharded_net()
-    optimizer = torch.optim.Adam(model.parameters())
-    entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
-    return optimizer.param_groups[0]["lr"]
+    return entries.leave()
 
 
-def test_all_shards_get_the_same_learning_rate(tmp_path: Path) -> None:
-    assert run_ranks(tmp_path, 2, end_a_section_alone) == [0.5, 0.5]
+def test_shards_from_before_and_after_a_section_are_never_joined(tmp_path: Path) -> None:
+    assert run_ranks(tmp_path, 2, end_a_section_alone) == [None, None]
 
 
 def draw_on_a_new_mesh(rank: int) -> tuple[float, float]:
