@@ -41,7 +41,7 @@ def work(args: argparse.Namespace) -> None:
 
         return run
 
-    for name in "check_copy", "in_objects", "in_committed":
+    for name in "check_copy", "in_objects", "in_checkpoint":
         setattr(PoisonCheck, name, timed(getattr(PoisonCheck, name)))
     Scan.read_host = timed(Scan.read_host)  # type: ignore[method-assign]
 

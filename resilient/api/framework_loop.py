@@ -18,7 +18,7 @@ from resilient.core.loop.sections import Section
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import ResumeKind
-from resilient.core.state.committed_step.settings import differences
+from resilient.core.state.training.settings import differences
 from resilient.core.stderr import say
 from resilient.errors import ConfigError
 

@@ -66,7 +66,7 @@ class Rank:
 
     def restore(self, other: Rank, step: int) -> None:
         record = other.state.records.find(Version(step))
-        self.state.rank_state.restore(other.state.live.committed.snapshot, record)
+        self.state.rank_state.restore(other.state.live.checkpoint.snapshot, record)
 
 
 def a_record_restores_a_new_process() -> None:
@@ -79,7 +79,7 @@ def a_record_restores_a_new_process() -> None:
     assert (new.stats.count, new.stats.total.item(), new.model.last.item()) == (6, 21, 42)
     assert new.model.running_mean.tolist() == [6] * 3 and new.model.mask.sum() == 6
     assert (
-        hyperparameters_in(rank.state.live.committed.snapshot.metadata)["sgd.param_groups.0.lr"]
+        hyperparameters_in(rank.state.live.checkpoint.snapshot.metadata)["sgd.param_groups.0.lr"]
         == 2**-6
     )
     assert not new.notes
@@ -146,7 +146,7 @@ def a_record_has_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
         checkpoint_step(state, 5)
         side.synchronize()
         last.zero_()
-        state.rank_state.restore(state.live.committed.snapshot, state.records.find(Version(5)))
+        state.rank_state.restore(state.live.checkpoint.snapshot, state.records.find(Version(5)))
         assert last[1] == 5, name
 
 

@@ -57,19 +57,19 @@ VOTED = "tests/components/loop/test_checkpoints.py::"
 MUTANTS = {
     # ------------------------------------------------------------ the state
     "the optimizer does not wait for the copy": Mutant(
-        "resilient/core/state/committed_step/live.py",
+        "resilient/core/state/training/live.py",
         old="self._context.wait_for_copies()\n        if self.keeps_copy:",
         new="if self.keeps_copy:",
         killer=PROTECT + "test_the_optimizer_waits_for_the_copy_of_the_last_step",
     ),
     "a step does not mark the state as changed": Mutant(
-        "resilient/core/state/committed_step/live.py",
-        old="committed.is_dirty = True\n\n    def _may_learn",
+        "resilient/core/state/training/live.py",
+        old="checkpoint.is_dirty = True\n\n    def _may_learn",
         new="pass\n\n    def _may_learn",
         killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
     ),
     "a survivor offers its step without its checksum": Mutant(
-        "resilient/core/state/committed.py",
+        "resilient/core/state/checkpoint_state.py",
         old="self.is_dirty = self.is_dirty or bool(self.written())",
         new="pass",
         killer=PROTECT + "test_what_is_held_when",
@@ -87,7 +87,7 @@ MUTANTS = {
         killer=OPTIMIZERS + "test_a_helper_that_outlives_the_call_stays_in_the_state",
     ),
     "the checkpoints of abandoned steps stay": Mutant(
-        "resilient/core/state/committed_step/resumption.py",
+        "resilient/core/state/training/resumption.py",
         old="checkpoints.erase_after(point.version)",
         new="pass",
         killer=PROTECT + "test_the_memory_checkpoints_of_abandoned_steps_are_erased",
@@ -377,7 +377,7 @@ MUTANTS = {
         killer=VOTED + "test_a_section_takes_the_checkpoint_of_its_step_again",
     ),
     "an unconfirmed state is offered": Mutant(
-        "resilient/core/state/committed_step/sources.py",
+        "resilient/core/state/training/sources.py",
         old=" or not state.is_confirmed",
         new="",
         killer=PROTECT + "test_a_state_is_neither_offered_nor_copied_before_its_vote",
@@ -403,8 +403,8 @@ MUTANTS = {
         killer=BODY + "test_the_last_checkpoint_lacks_what_the_code_after_the_loop_writes",
     ),
     "a confirmed state is copied without its checksum": Mutant(
-        "resilient/core/state/committed_step/memory.py",
-        old="self._is_restoring or committed.verify()",
+        "resilient/core/state/training/memory.py",
+        old="self._is_restoring or checkpoint.verify()",
         new="True",
         killer=PROTECT + "test_a_confirmed_state_is_copied_later_only_if_it_is_unchanged[True]",
     ),

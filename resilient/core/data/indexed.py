@@ -290,7 +290,7 @@ class Indexed:
         self._loading = Loading(plain.dataset, plain.collate_fn, is_batched)
         self._sampler: Any = plain.batch_sampler if is_batched else plain.sampler
         self._given_size = plain.batch_size or 1
-        self._looked: tuple[_Pass, WorkerRandom | None] | None = None  # see `peek`
+        self._peeked: tuple[_Pass, WorkerRandom | None] | None = None  # see `peek`
         self._is_persistent = plain.persistent_workers
         self._workers: data_workers.Loader | None = None
         self._settings, self._options = settings, {name: getattr(plain, name) for name in _FIXED}
@@ -765,7 +765,7 @@ class Indexed:
             )
             self._hooks.blame(error, self._describe([request]), num_ahead)
             raise
-        if current is self._pass:  # else this is a look
+        if current is self._pass:  # else this is a peek
             self._num_loaded = request.number + 1
         if newest is not None:
             self._note(newest, data)
@@ -802,15 +802,15 @@ class Indexed:
             for request in itertools.islice(current.requests(0), 1 + num_later):
                 data, workers = self._load(current, request, workers)
                 batches.append(own_copy(data) if num_later else data)
-            self._looked = current, workers
+            self._peeked = current, workers
             return batches
         finally:
             self.end_pass()
 
-    def look_on(self) -> Iterator[Any]:
+    def peek_further(self) -> Iterator[Any]:
         """Yield the microbatches after that of the last `peek`, until the end of the data."""
-        assert self._looked is not None
-        current, workers = replace(self._looked[0], substitute=None, stop=None), self._looked[1]
+        assert self._peeked is not None
+        current, workers = replace(self._peeked[0], substitute=None, stop=None), self._peeked[1]
         try:
             for request in current.requests(1):
                 data, workers = self._load(current, request, workers)
@@ -971,7 +971,7 @@ class Indexed:
     def end_epoch(self) -> None:
         self.end_pass()
         self._pass, self._start, self._attributes = None, None, self._shuffler.read()
-        self._looked = None
+        self._peeked = None
 
     def identity(self) -> dict[str, Any]:
         return self._identity | {SHARING: self._sharing}

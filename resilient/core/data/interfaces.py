@@ -216,7 +216,7 @@ class Hooks(Protocol):
 
     @property
     def newest_epoch(self) -> int:
-        """The number of the epoch whose batches a look shows, also after the last epoch."""
+        """The number of the epoch whose batches a peek shows, also after the last epoch."""
 
     @property
     def has_unused_batch(self) -> bool:
@@ -224,7 +224,7 @@ class Hooks(Protocol):
 
     @property
     def step(self) -> int:
-        """The number of steps that are committed or held."""
+        """The number of steps that are counted or held."""
 
     @property
     def is_after_batches(self) -> bool:
@@ -298,7 +298,7 @@ class Hooks(Protocol):
         """End the batches of the epoch if any rank has no further one, and return whether this is
         so. Collective, if `may_join`."""
 
-    def ask_in_tail(self) -> None:
+    def ask_for_extra_batch(self) -> None:
         """Handle a request for a batch after `meet_joining` has ended the batches."""
 
     def withdraw_end(self) -> None:
@@ -313,7 +313,7 @@ class Hooks(Protocol):
     def is_in_loop(self) -> bool:
         """Return whether the body of a `for` statement over the newest pass is running."""
 
-    def ask_to_look(self) -> None:
+    def ask_to_peek(self) -> None:
         """Handle a further request to such an iterator. Raise ConfigError if the script trains."""
 
     def is_first_pass(self) -> bool:
@@ -323,7 +323,7 @@ class Hooks(Protocol):
         """See `FirstPasses.must_not_draw`."""
 
     def ask(self) -> bool:
-        """Handle the request for the next global batch, which commits the last step.
+        """Handle the request for the next global batch, which ends the last step.
 
         Returns:
             False if the job has made all its steps.

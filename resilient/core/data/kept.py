@@ -7,8 +7,9 @@ ranks. reader.py finds the position after a fault.
 The last step of an epoch is announced if the loader has the same length on all ranks. The ranks
 compare this after the first step of each pass, which is the only collective of a healthy epoch.
 
-In `join()` of DDP, the ranks also find out before each commit whether all have a further batch. If
-not, the batches of the epoch end there. The *tail* of a longer loader belongs to the later code.
+In `join()` of DDP, the ranks also find out at the end of each step whether all have a further
+batch. If not, the batches of the epoch end there, and the extra batches of a longer loader belong
+to the later code.
 """
 
 import array
@@ -49,9 +50,9 @@ from resilient.core.data.lookahead import as_lists
 from resilient.core.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads
 from resilient.core.data.same_samples.probe import has_same_samples
 from resilient.core.gradients.batches import GlobalBatch, Microbatch
-from resilient.core.state.committed_step.settings import differences
 from resilient.core.state.gather import broadcast, gather_words, maxima, reduce_words
 from resilient.core.state.small_state.rng import Generators, RandomState
+from resilient.core.state.training.settings import differences
 from resilient.core.torch_private.data_loader import failed_indices
 from resilient.core.torch_private.process_groups import is_group_fake
 from resilient.errors import ConfigError
@@ -115,9 +116,11 @@ class KeptLoader(StandIn, BaseLoader):
         self._way: Way | None = None  # until the position in the epoch is found
         self._num_done = self._num_given = 0  # batches before the newest step, and with it
         self._before_step = Reads()
-        self._is_looping = self._was_dropped = self._has_tail = False
+        self._is_looping = self._was_dropped = self._has_extra_batches = False
         self._is_last = False  # the newest step ends the pass, at least on this rank
-        self._ahead: tuple[Any, Generators] | None = None  # a batch that was read before a commit
+        self._ahead: tuple[Any, Generators] | None = (
+            None  # a batch that was read before a step ended
+        )
         self._before_ahead = Reads()
         self._saved_identity: Mapping[str, Any] = {}
         self._is_divided = (num_replicas or context.replica[1]) > 1
@@ -180,9 +183,9 @@ class KeptLoader(StandIn, BaseLoader):
         hooks, reader = self._hooks, self._reader
         is_further = self._is_looping and (self.num_done or hooks.is_in_loop())
         if is_further or not hooks.begin_pass():
-            for batch in self._look(opened):
+            for batch in self._peek(opened):
                 yield batch
-                hooks.ask_to_look()
+                hooks.ask_to_peek()
             return
         self.seek()
         if not self._num_given:
@@ -198,7 +201,7 @@ class KeptLoader(StandIn, BaseLoader):
                 if log.has_ended and self._ahead is None:
                     break
         except GeneratorExit:
-            # The script may have kept the iterator of a look.
+            # The script may have kept the iterator of a peek.
             if reader is self._reader and log is reader.passes[-1]:
                 hooks.abandon_pass()
                 self._was_dropped = bool(self.num_done) and not hooks.is_after_batches
@@ -206,26 +209,26 @@ class KeptLoader(StandIn, BaseLoader):
         finally:
             self._is_looping &= reader is not self._reader or log is not reader.passes[-1]
         hooks.end_pass()
-        yield from self._tail()
+        yield from self._extra_batches()
 
-    def _tail(self) -> Iterator[Any]:
+    def _extra_batches(self) -> Iterator[Any]:
         """Yield the batches that this rank has beyond those of a rank in `join()` of DDP."""
         index = 0
-        while self._has_tail and (data := self._read()) is not END:
-            self._hooks.ask_in_tail()
+        while self._has_extra_batches and (data := self._read()) is not END:
+            self._hooks.ask_for_extra_batch()
             index += not isinstance(data, ReadError)
             is_last = self._reader.num_read == self._reader.passes[-1].length
             self.step_due = is_last or not index % self._accumulate
             yield self._item_of(data)
 
-    def _look(self, opened: list[NewPass]) -> Iterator[Any]:
+    def _peek(self, opened: list[NewPass]) -> Iterator[Any]:
         """Yield the batches of a new pass, on which the script does not train.
 
         Raises:
             ConfigError: the script asks for a further batch, which the training would then miss.
         """
         reader = self._reader
-        if self._num_given and reader.iterator is self.iterable:  # the look takes its next batch
+        if self._num_given and reader.iterator is self.iterable:  # the peek takes its next batch
             reader.add_up()
             log = reader.passes[-1]
             used, batch = log.used or log.reads, reader.read()
@@ -267,7 +270,7 @@ class KeptLoader(StandIn, BaseLoader):
         return [batch, *self._reader.queue.later(limit)]
 
     def _ask(self) -> bool:
-        """Commit or hold the last step. Return whether the job may make another one."""
+        """End or hold the last step. Return whether the job may make another one."""
         if self.is_at_end:
             if self._read_ahead():  # the announced length was wrong
                 self.is_at_end = False
@@ -275,7 +278,7 @@ class KeptLoader(StandIn, BaseLoader):
         elif self._hooks.may_join:
             has_next = self._read_ahead()
             self.is_at_end = self._hooks.meet_joining(has_ended=not has_next)
-            self._has_tail = self.is_at_end and has_next
+            self._has_extra_batches = self.is_at_end and has_next
         if not self._hooks.ask() or self.is_at_end:
             return False
         self._compare_ranks()
@@ -283,7 +286,7 @@ class KeptLoader(StandIn, BaseLoader):
         return True
 
     def _read_ahead(self) -> bool:
-        """Return whether a batch follows. The commit of the last step must not include it."""
+        """Return whether a batch follows. A checkpoint of the last step must not include it."""
         self._keep()
         self._reader.add_up()
         generators, self._before_ahead = RandomState(), self._reader.passes[-1].reads
@@ -629,7 +632,7 @@ class KeptLoader(StandIn, BaseLoader):
     def _forget_position(self) -> None:
         self._num_done = self._num_given = 0
         self.is_at_end = self._is_last = self._was_dropped = self._is_looping = False
-        self._ahead, self._way, self._has_tail = None, None, False
+        self._ahead, self._way, self._has_extra_batches = None, None, False
 
     def restart(self) -> None:
         self.seek()

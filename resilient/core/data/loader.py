@@ -50,7 +50,7 @@ from resilient.core.data.libraries import is_stateful, refuse_rebuilding
 from resilient.core.data.sampling import EpochSampler, Shuffler
 from resilient.core.data.variables import parts_in
 from resilient.core.gradients.batches import GlobalBatch, Microbatch
-from resilient.core.state.committed_step.settings import differences
+from resilient.core.state.training.settings import differences
 from resilient.core.torch_private.iterators import pin_memory
 from resilient.errors import ConfigError
 from resilient.notices import warn
@@ -345,7 +345,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             self.end_epoch()
         is_further = self._loop is not None and (self.num_done or hooks.is_in_loop())
         if is_further or not hooks.begin_pass():
-            yield from self._look()
+            yield from self._peek()
             return
         loop = self._loop = object()
         self._num_earlier = self._num_taken
@@ -365,7 +365,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
                 self._check_padding(batch)
                 self._has_given_step = True
         except GeneratorExit:
-            if self._loop is loop:  # else the script has kept the iterator of a look
+            if self._loop is loop:  # else the script has kept the iterator of a peek
                 hooks.abandon_pass()
             raise
         finally:
@@ -374,16 +374,16 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
                 self.close(is_final=False)
         hooks.end_pass()
 
-    def _look(self) -> Iterator[Any]:
+    def _peek(self) -> Iterator[Any]:
         """Yield the batches of the epoch for an evaluation. The position stays as it is."""
         hooks, moments = self._hooks, dict(self._hooks.writes.moments)
         try:
             yield self._place(self._peek())
             if self._gives_lists or self._indexed is None:
                 raise ConfigError(READ_TWICE)
-            later = self._indexed.look_on()
+            later = self._indexed.peek_further()
             while True:
-                hooks.ask_to_look()
+                hooks.ask_to_peek()
                 with hooks.writes.reading():
                     found = list(islice(later, 1))
                 if not found:
@@ -403,7 +403,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
         return batches if self._gives_lists else batches[0]
 
     def _global_batches(self) -> Iterator[tuple[Position, GlobalBatch]]:
-        """Yield the remaining global batches of the epoch. Each request commits the last step."""
+        """Yield the remaining global batches of the epoch. Each request ends the last step."""
         for name, value in self._read_settings().items():
             if value != self._settings[name]:
                 raise ConfigError(f"a built loader cannot get another {name}{_KEEP}")

@@ -1,6 +1,6 @@
 """Prefetchers: objects of the script that read a DataLoader ahead, usually to copy to the GPU.
 
-A request for a batch commits a step, so nothing may read the loader of the job ahead. Therefore the
+A request for a batch ends a step, so nothing may read the loader of the job ahead. Therefore the
 loader of the job wraps the prefetcher, and not the other way round. During a pass, a *feed* takes
 the place of the DataLoader in the prefetcher. The position in the data counts only the batches that
 have come out of the prefetcher. So the batches that are still in it are loaded again after a fault.

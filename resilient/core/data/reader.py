@@ -60,7 +60,7 @@ END = object()
 """Takes the place of a batch at the end of a pass."""
 
 MAX_STATE_BYTES = 1 << 20
-"""A larger compressed state is not used, because each commit sends it to the next node."""
+"""A larger compressed state is not used, because each checkpoint sends it to the next node."""
 
 NUM_VERIFIED = 8
 """A state is used only when so many batches, and one of each data worker, can show it to be right.
@@ -280,7 +280,7 @@ class LoaderReader:
 
     @property
     def trained(self) -> int | None:
-        """The number of the newest pass at which the script has not only looked."""
+        """The number of the newest pass at which the script has not only peeked."""
         self.add_up()
         numbers = reversed(range(len(self.passes)))
         return next((number for number in numbers if self.passes[number].num_used), None)
@@ -643,7 +643,7 @@ class LoaderReader:
             raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
         trained, epoch = self.trained, self._hooks.epoch
         while self.passes and self.passes[-1].epoch == epoch and not self.passes[-1].num_used:
-            self.passes.pop()  # the script will take these looks again
+            self.passes.pop()  # the script will take these peeks again
         if trained is not None and self.passes[trained].epoch < epoch:
             self._before_epoch = self._after_batches
         self._encode_earlier()
@@ -693,7 +693,7 @@ class LoaderReader:
         return {Way.PASS: self.trained or 0, Way.START: 0}.get(way, len(self.passes))
 
     def _used_in_epoch(self) -> list[int]:
-        """Return the passes of the epoch that are no looks. A loader that repeats has several."""
+        """Return the passes of the epoch that are no peeks. A loader that repeats has several."""
         epoch = self._hooks.epoch
         return [n for n, log in enumerate(self.passes) if log.epoch == epoch and log.num_used]
 

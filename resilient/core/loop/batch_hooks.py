@@ -50,7 +50,7 @@ class StepInputs(Protocol):
         """Return the numbers and the batch with which the loop goes on."""
 
     def take_back(self, loader: str) -> None:
-        """Forget the batches of this loader, because the script has only looked at them."""
+        """Forget the batches of this loader, because the script has only peeked at them."""
 
 
 @dataclass
@@ -75,7 +75,7 @@ class BatchHooks:
     Attributes:
         name: the name of the loader in `job.protect`; "" if it is not protected.
         is_tentative: the loader counts as protected, but the steps do not know it yet.
-        has_tail: the ranks with further batches train on them after the batches of this epoch.
+        has_extra_batches: some ranks train on further batches after those of this epoch.
     """
 
     loader: BaseLoader
@@ -89,7 +89,7 @@ class BatchHooks:
         links: LoaderLinks,
     ) -> None:
         self.name, self.trains, self.is_tentative = "", True, False
-        self.passes, self.has_tail = Passes(), False
+        self.passes, self.has_extra_batches = Passes(), False
         self._num_tentative = 0  # the global batches that a tentative pass has given
         self._updates: list[Callable[[], None]] = []  # see `call_before_records`
         self._steps, self._epochs, self._page = steps, epochs, context.page
@@ -251,14 +251,14 @@ class BatchHooks:
     def begin_pass(self) -> bool:
         if not self.protected:
             return True
-        may_train = not self.passes.is_look and (self.passes.has_leader or self._begin_batches())
+        may_train = not self.passes.is_peek and (self.passes.has_leader or self._begin_batches())
         if may_train:
             self.passes.take_over()
         return may_train
 
     def _begin_batches(self) -> bool:
         """Let the batches of the epoch begin or go on, unless this pass may only show batches."""
-        self.end_look()
+        self.end_peek()
         frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
         lines = [
             frame.f_lineno
@@ -290,12 +290,12 @@ class BatchHooks:
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
         return self._reader is not None and is_in_body(self._reader, frames)
 
-    def end_look(self) -> None:
-        """Take back a batch at which the script has only looked, because another pass begins."""
+    def end_peek(self) -> None:
+        """Take back a batch at which the script has only peeked, because another pass begins."""
         if self._take_back() and not (self.loader.num_done and self._steps.has_stepped):
-            self._epochs.has_only_looked(self._place)
+            self._epochs.has_only_peeked(self._place)
 
-    def ask_to_look(self) -> None:
+    def ask_to_peek(self) -> None:
         self._steps.check()
         self._epochs.check_untrained()
         if self._steps.num_updates != self._num_updates:
@@ -340,7 +340,7 @@ class BatchHooks:
                 steps.strategy.leave_loop()
         self._take_back()
         if not self.loader.num_done:
-            self._epochs.has_only_looked(self._place)
+            self._epochs.has_only_peeked(self._place)
             return
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.
@@ -392,12 +392,12 @@ class BatchHooks:
         # counted one by one, and belong to the code after the batches, which a recovery repeats.
         self._steps.check()
         with self._steps.clock.waiting():
-            self.has_tail = bool(reduce_words([has_ended], maxima, None)[0])
-        if self.has_tail:
+            self.has_extra_batches = bool(reduce_words([has_ended], maxima, None)[0])
+        if self.has_extra_batches:
             self._steps.end_batches()
-        return self.has_tail
+        return self.has_extra_batches
 
-    def ask_in_tail(self) -> None:
+    def ask_for_extra_batch(self) -> None:
         self._steps.check()
         self._steps.strategy.allow_more_updates()
         self.progress()
@@ -414,7 +414,7 @@ class BatchHooks:
         if self.passes.is_beside:
             self._ask_beside()
             return True
-        self.has_tail &= steps.is_after_batches
+        self.has_extra_batches &= steps.is_after_batches
         if not steps.strategy.ends_with_update:
             steps.strategy.before_request(is_at_end=self.loader.is_at_end)
         steps.end_step()

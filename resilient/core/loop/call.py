@@ -268,7 +268,7 @@ class TrainCall:
     # ------------------------------------------------------------ the state
 
     def restore(self, objects: Objects, mesh: Mesh | None) -> int:
-        """Restore the state of the objects, and return the number of committed steps."""
+        """Restore the state of the objects, and return the number of steps."""
         generation_context, parallel = self.generation_context, self.context.parallel
         return self.context.protected.protect(
             objects,
@@ -406,8 +406,8 @@ class TrainCall:
         adapters.end_call()
         self.steps.close()
         self.epochs.close()
-        looks_at_data = is_interrupted and not self.is_dry_run
-        self.loaders.close(is_interrupted=is_interrupted, looks_at_data=looks_at_data)
+        checks_data = is_interrupted and not self.is_dry_run
+        self.loaders.close(is_interrupted=is_interrupted, checks_data=checks_data)
         self._mesh = self._data_mesh = None
         self.context.protected.release()
         self._fields.detach(resets=is_interrupted)

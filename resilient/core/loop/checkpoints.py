@@ -38,8 +38,8 @@ from resilient.core.loop.votes import Votes
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.storage import StorageSettings
-from resilient.core.state.committed_step.live import FIRST_STEPS
 from resilient.core.state.small_state.rank_state import is_comparison_due
+from resilient.core.state.training.live import FIRST_STEPS
 from resilient.core.stderr import say
 
 if TYPE_CHECKING:

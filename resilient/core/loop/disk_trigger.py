@@ -24,7 +24,7 @@ from resilient.core.protocol.disk_interval import (
 )
 from resilient.core.protocol.node_memory.disk_turns import DiskTurn, disk_cost_ns
 from resilient.core.protocol.storage import ClaimStatus, MayPersist, StoragePoint, StorageSettings
-from resilient.core.state.committed_step.disk import WRITE_TIMEOUT_S, DiskSurvey
+from resilient.core.state.training.disk import WRITE_TIMEOUT_S, DiskSurvey
 from resilient.notices import warn
 
 _POLL_S = 0.1

@@ -4,7 +4,7 @@ The script runs some code again that the restored state already includes: the co
 `job.protect` and the loop over the epochs, and the code before the batches of the current epoch.
 This code must compute the same variables as the first time, and its changes to protected objects
 must not count twice. So it gets the small state that the epoch began with. When the loop over the
-batches begins, all protected objects return to the committed step. The model is newer than it was
+batches begins, all protected objects return to the checkpoint. The model is newer than it was
 the first time, so the saves of this code are skipped, and replace no file.
 
 An epoch ends when the script asks for the next one. The last epoch of a loop ends with the next
@@ -49,11 +49,11 @@ from resilient.core.loop.new_loaders import NewLoaders
 from resilient.core.loop.steps import StepPhase, Steps
 from resilient.core.protocol.model import ResumeKind
 from resilient.core.setup import repeated_saves
-from resilient.core.state.committed_step import settings
 from resilient.core.state.gather import distinct_words
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.small_state.record import EpochStart
 from resilient.core.state.small_state.rng import Generators
+from resilient.core.state.training import settings
 from resilient.core.stderr import say
 from resilient.errors import ConfigError, Interrupted
 
@@ -118,7 +118,7 @@ class Epochs(Replicated, StepHooks):
         passes: those of the protected loaders, if one of them may repeat beside another one.
         first_positions: by the name of a loader, its `num_done` when its batches of the current
             epoch began in this call.
-        has_returned: the train function has returned on every rank after the committed step.
+        has_returned: the train function has returned on every rank after the checkpoint.
         may_have_returned: the script has left the current epoch, and its loop has a `return`.
         is_finished: the training has ended in an earlier job, and runs only for its result.
         has_told_of_stop: `job.stop_requested` has returned True.
@@ -534,7 +534,7 @@ class Epochs(Replicated, StepHooks):
                 "set them before this code reads job.step or calls the model"
             )
 
-    def has_only_looked(self, place: str) -> None:
+    def has_only_peeked(self, place: str) -> None:
         """Note that the script has dropped an iterator, and is still before its batches."""
         assert self._start is not None
         self._start = replace(self._start, peeks=(*self._start.peeks, place))

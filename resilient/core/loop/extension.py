@@ -173,14 +173,14 @@ class CallExtension(StepHooks):
     # ------------------------------------------------------------ the end
 
     def begin_return(self, *, is_stopped: bool) -> None:
-        """The train function has returned, and its last step is not committed yet.
+        """The train function has returned, and its last checkpoint is not taken yet.
 
         Args:
             is_stopped: on this rank, a stop may be the reason.
         """
 
     def end_return(self, *, is_stopped: bool) -> None:
-        """All ranks come here when that step is committed."""
+        """All ranks come here when that checkpoint is taken."""
 
     def finish(self) -> None:
         """The device has done all work of the call. The extensions come in reverse order."""
@@ -198,8 +198,8 @@ class StepStrategy:
 
     Attributes:
         ends_with_update: the update of the protected optimizers makes the step, and a vote precedes
-            it. False: they update many times in a step, and change the committed state at once.
-        has_prepared: an optimizer was about to make the step since the last commit.
+            it. False: they update many times in a step, and change the checkpoint at once.
+        has_prepared: an optimizer was about to make the step since the last step ended.
         has_stepped: an optimizer has used the newest batch, although the step is not made yet.
     """
 
@@ -230,10 +230,10 @@ class StepStrategy:
         """Correct the number of batches that the step has received."""
 
     def allow_more_updates(self) -> None:
-        """The optimizers use the protected batches, although no commit is possible."""
+        """The optimizers use the protected batches, although no step can end."""
 
     def check_may_commit(self, call: str) -> None:
-        """Raise ConfigError if this call of the script cannot commit a step now."""
+        """Raise ConfigError if this call of the script cannot end a step now."""
 
     def leave_loop(self) -> None:
         """The script has left its loop over the batches after more than one of them. Collective."""

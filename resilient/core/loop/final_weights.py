@@ -111,7 +111,7 @@ class FinalWeights:
 
     def _keep(self, *, is_sure: bool) -> None:
         self._steps.votes.settle()
-        self._result.keep(is_committed=not self._is_open(), is_sure=is_sure)
+        self._result.keep(has_checkpoint=not self._is_open(), is_sure=is_sure)
 
     def begin_return(self) -> None:
         """Let the last checkpoint take the result, because the train function has returned."""
@@ -123,10 +123,10 @@ class FinalWeights:
 
     def finish(self) -> None:
         """Give up the last step if the script has overwritten it since `lose_loop`."""
-        registry, committed = self._protected.registry, self._protected.live.committed
-        if self._at_error and registry and committed and not self._result.is_kept:
+        registry, checkpoint = self._protected.registry, self._protected.live.checkpoint
+        if self._at_error and registry and checkpoint and not self._result.is_kept:
             step, watch = self._at_error
-            committed.is_dirty |= step == committed.step and bool(
+            checkpoint.is_dirty |= step == checkpoint.step and bool(
                 watch.written(registry.parameters)
             )
 

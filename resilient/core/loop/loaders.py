@@ -197,7 +197,7 @@ class Loaders:
 
     def _wait_in_join(self) -> None:
         """Follow a backward pass of other ranks, or raise ConfigError if they would need a vote."""
-        if not any(hooks.has_tail for hooks in (*self._of_set_up, *self._of_loop)):
+        if not any(hooks.has_extra_batches for hooks in (*self._of_set_up, *self._of_loop)):
             raise ConfigError(
                 "this rank waits in join() of DDP, which works only directly after an optimizer "
                 "step, in a loop over your own loader that job.loader() keeps. Give each rank "
@@ -212,15 +212,15 @@ class Loaders:
         parts = (part for writes in watched for part in writes.watch.parts.values())
         return any(writes.is_reading for writes in watched) or any(part is loader for part in parts)
 
-    def close(self, *, is_interrupted: bool, looks_at_data: bool) -> None:
+    def close(self, *, is_interrupted: bool, checks_data: bool) -> None:
         """Release all loaders.
 
         Args:
             is_interrupted: the train function will be called again.
-            looks_at_data: suspect the changes to the data that no commit has recorded.
+            checks_data: suspect the changes to the data that no checkpoint has recorded.
         """
         for hooks in (*self._of_set_up, *self._of_loop):
-            if looks_at_data:
+            if checks_data:
                 with suppress(RuntimeError):  # the fault may be one of the device
                     hooks.writes.suspect_unrecorded()
             hooks.loader.release()

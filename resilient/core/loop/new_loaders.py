@@ -96,7 +96,7 @@ class NewLoaders:
         """Handle a new iterator of any loader, before it reads or draws anything."""
         if self._steps.phase is not StepPhase.BEFORE_BATCHES:
             return
-        for other in self._names:  # the script has only looked at their batches
+        for other in self._names:  # the script has only peeked at their batches
             if other.is_tentative and (other is hooks or other.has_unused_batch or hooks.protected):
                 self.withdraw(other)
         if hooks not in self._names or hooks in self._adopted:

@@ -16,13 +16,13 @@ from resilient.core.loop.extension import StepStrategy
 from resilient.core.loop.steps import Steps
 from resilient.core.loop.votes import ABORT_WAIT_S
 from resilient.core.patches import around, patch
-from resilient.core.state.committed_step.closures import before_update
+from resilient.core.state.training.closures import before_update
 from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 
 MAX_UNCOMMITTED = 300
-"""Number of optimizer steps that are allowed before the first commit, or after the batches of an
-epoch. In reinforcement learning, many optimizer steps can belong to one commit."""
+"""Number of optimizer steps that are allowed before the first step ends, or after the batches of
+an epoch. In reinforcement learning, many optimizer steps can belong to one step."""
 
 
 class OptimizerHooks(StepStrategy):

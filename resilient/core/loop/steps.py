@@ -100,7 +100,7 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
         StepPhase.STEPPING: "the state is restored, or the script trains without job.protect",
     },
     StepPhase.STEPPING: {
-        StepPhase.BEFORE_BATCHES: "an epoch begins, or the script has only looked at a batch",
+        StepPhase.BEFORE_BATCHES: "an epoch begins, or the script has only peeked at a batch",
         StepPhase.LAST_STEP: "the loop gets the last batch of the epoch",
         StepPhase.HELD: "the script leaves the loop after an optimizer step",
         StepPhase.AMENDING: "the loop ends without a step in progress",
@@ -428,7 +428,7 @@ class Steps:
             self._move(StepPhase.LAST_STEP)
 
     def take_back(self, source: object) -> None:
-        """Note that the script has only looked at its batch, and does not train on it."""
+        """Note that the script has only peeked at its batch, and does not train on it."""
         self.pending.discard(source)
         self.strategy.count_batches(-1)
         self.withdraw_end()
@@ -595,7 +595,7 @@ class Steps:
             for hook in self.hooks.between_steps:
                 hook()
             self.run_tasks()
-            if not self._has_begun:  # a rank comes here again if it alone looks at a batch
+            if not self._has_begun:  # a rank comes here again if it alone peeks at a batch
                 self._has_begun = True
                 self.checkpoints.copy_restored()
             self.checkpoints.stop_if_due()

@@ -13,7 +13,7 @@ from resilient.core.loop.context import ProcessContext
 from resilient.core.process.process import Process
 from resilient.core.process.script import preamble, unseeded
 from resilient.core.protocol import wire
-from resilient.core.state.committed_step.live import FIRST_STEPS
+from resilient.core.state.training.live import FIRST_STEPS
 from resilient.core.torch_private import gloo
 
 if TYPE_CHECKING:

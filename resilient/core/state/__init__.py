@@ -1,6 +1,6 @@
 """The training state: how it is kept, copied, moved and written. Begin to read at protect.py.
 
-    committed_step/   the committed step of this process, and when it is copied
+    training/         the state with which this process trains, and its checkpoints
     disk/             the files of the checkpoints on a disk or in a bucket
     copies/           the memory checkpoints, and the other images in the memory of the node
     moving/           the restore, with the transfer between ranks and the resharding

@@ -213,7 +213,7 @@ def pack(value: Any, path: str, put: Put) -> Node:
             element in _SMALL_INTS for element in (*value, *value.values()) if type(element) is int
         )
     ):
-        return value.copy()  # a shortcut for most objects, which are packed at every commit
+        return value.copy()  # a shortcut for most objects, which are packed at every checkpoint
     tag = _MAPPINGS.get(kind)
     if tag is not None:
         return _pack_items([tag], value, path, put)

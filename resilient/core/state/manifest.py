@@ -174,7 +174,7 @@ class Placement(Struct, frozen=True):
     Attributes:
         components: the main one comes first. Their shards are numbered in this order.
         sharding_id: see `StateCopy`.
-        generation: the generation that has restored or committed the state.
+        generation: the generation that has restored or read the state.
         is_leading: this is the first shard of its component in its pipeline stage.
         was_resized: the division is BY_RANK, and the number of ranks has changed at some time.
         owners: the ranks of each object that only some ranks protect; see owners.py.
@@ -298,7 +298,7 @@ class Manifest(Struct, frozen=True):
     """The description of one part of the state; see parts.py.
 
     Attributes:
-        step: the number of committed steps.
+        step: the number of steps.
         entries: of all tensors, by name.
         aliases: for each further name of a tied parameter, its name in `entries`.
         state_dicts: for each protected module, the name in `entries`, `ranges` or `slices` for each

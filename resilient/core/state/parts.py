@@ -45,8 +45,8 @@ class Part(NamedTuple):
 
     Attributes:
         tensors: the local tensor of each entry.
-        hashes: those that some of the tensors had at their commit. A restore takes them over, so
-            it need not read these tensors for new ones.
+        hashes: those that some of the tensors had at their checkpoint. A restore takes them over,
+            so it need not read these tensors for new ones.
     """
 
     manifest: Manifest

@@ -4,7 +4,7 @@ There is one `Protected` object in each process. After a fault, the train functi
 and creates new modules and optimizers. `Protected` restores the state of a checkpoint into
 them.
 
-The classes in committed_step/ do the work. This module has the sequences in which several of them
+The classes in training/ do the work. This module has the sequences in which several of them
 take part: entering a generation, reading a checkpoint, and leaving the generation. For
 everything else, callers use a part directly, such as `context`, `sources` or `records`.
 """
@@ -22,17 +22,7 @@ from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.core.protocol.storage import StorageSettings
-from resilient.core.state.committed import KnownWrites
-from resilient.core.state.committed_step.changes import ScriptChanges
-from resilient.core.state.committed_step.closures import before_update
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState
-from resilient.core.state.committed_step.memory import MemorySaver
-from resilient.core.state.committed_step.replay import Replay
-from resilient.core.state.committed_step.replicas import Replicas
-from resilient.core.state.committed_step.result import KeptResult
-from resilient.core.state.committed_step.resumption import Resumption
-from resilient.core.state.committed_step.sources import Sources
+from resilient.core.state.checkpoint_state import KnownWrites
 from resilient.core.state.copies.held_image import ImageHolder
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.part_files import estimate_bytes
@@ -41,13 +31,23 @@ from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.small_state.rank_state import (
     RankState,
 )
+from resilient.core.state.training.changes import ScriptChanges
+from resilient.core.state.training.closures import before_update
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState
+from resilient.core.state.training.memory import MemorySaver
+from resilient.core.state.training.replay import Replay
+from resilient.core.state.training.replicas import Replicas
+from resilient.core.state.training.result import KeptResult
+from resilient.core.state.training.resumption import Resumption
+from resilient.core.state.training.sources import Sources
 from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
-    from resilient.core.state.committed_step import disk
+    from resilient.core.state.training import disk
 else:
-    disk = on_demand.module("resilient.core.state.committed_step.disk")
+    disk = on_demand.module("resilient.core.state.training.disk")
 
 
 class Protected:
@@ -150,7 +150,7 @@ class Protected:
                 copy of this state replaces an older memory checkpoint.
 
         Returns:
-            The number of committed steps.
+            The number of steps.
 
         Raises:
             ConfigError: an object cannot be protected, or differs from the one that was saved.
@@ -253,20 +253,20 @@ class Protected:
         self.replicas.drop_unused()
         self.replay.begin_batches()
         state = self.live.read_step(is_last=self.result.is_returning)
-        self.live.committed = self.result.in_place_of(state)
+        self.live.checkpoint = self.result.in_place_of(state)
         self.replicas.check_mesh(state.snapshot)
 
     def confirm(self) -> None:
         """Let the checkpoint count, because all ranks have voted for it."""
-        assert self.live.committed is not None
-        self.live.committed.is_confirmed = True
+        assert self.live.checkpoint is not None
+        self.live.checkpoint.is_confirmed = True
         if self.memory_checkpoints is not None:
             self.memory_checkpoints.confirm()
 
     @property
     def num_bytes(self) -> int:
-        """Roughly the size of the committed state. This walks through all tensors."""
-        return 0 if self.live.committed is None else estimate_bytes(self.live.committed.snapshot)
+        """Roughly the size of the checkpoint. This walks through all tensors."""
+        return 0 if self.live.checkpoint is None else estimate_bytes(self.live.checkpoint.snapshot)
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, and leave the generation.
@@ -275,12 +275,12 @@ class Protected:
         open.
         """
         self.memory.end_training()
-        if self.live.committed is not None and not self.context.may_publish(
-            self.live.committed.step
+        if self.live.checkpoint is not None and not self.context.may_publish(
+            self.live.checkpoint.step
         ):
             self.sources.give_up()
-        if (committed := self.live.committed) is not None:
-            self.replay.undo_writes(committed)
+        if (checkpoint := self.live.checkpoint) is not None:
+            self.replay.undo_writes(checkpoint)
         copies, in_memory = self.sources.describe()
         if (copies or in_memory) and self.disk is not None:
             self.disk.leave_records(in_memory, self._resumption.loaded)
@@ -288,7 +288,7 @@ class Protected:
         return copies
 
     def release(self) -> None:
-        """Release the user's objects at the end of a generation. The committed state is kept."""
+        """Release the user's objects at the end of a generation. The checkpoint is kept."""
         self.memory.end_training()
         for hook in self._hooks:
             hook.remove()

@@ -1,10 +1,10 @@
-"""Defines `StateSnapshot`, the complete state at one committed step, and functions that copy
+"""Defines `StateSnapshot`, the complete state after one step, and functions that copy
 tensors.
 
 A snapshot has two parts. It refers to the tensor state (parameters and optimizer state), so
 creating a snapshot costs nothing. These tensors are valid until somebody writes to them; see
-committed.py. The metadata (buffers, schedulers, gradient scalers, the position in the data) is
-copied.
+checkpoint_state.py. The metadata (buffers, schedulers, gradient scalers, the position in the data)
+is copied.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,10 +27,10 @@ Tensors = dict[str, Tensor]
 
 @dataclass
 class StateSnapshot:
-    """The state at one committed step, in the form in which the protected objects give and take it.
+    """The state after one step, in the form in which the protected objects give and take it.
 
     Attributes:
-        step: the number of committed steps.
+        step: the number of steps.
         parameters, states: the parameters and the optimizer state, by reference.
         buffers: copies of the buffers of modules.
         others: copies of the tensors in the `state_dict()` of all other objects.

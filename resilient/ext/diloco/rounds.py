@@ -122,7 +122,7 @@ class Rounds:
     @torch.no_grad()
     def _exchange(self) -> None:
         params = self._outer.param_groups[0]["params"]
-        before = self._live.committed_parameters()
+        before = self._live.checkpoint_parameters()
         inner_gradients = [param.grad for param in params]
         self._outer.zero_grad()
         for bucket in _buckets(params):

@@ -8,7 +8,7 @@ from torch import Tensor
 from resilient.core.devices.device import is_capturing
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
-from resilient.core.state.committed_step.closures import before_update
+from resilient.core.state.training.closures import before_update
 from resilient.ext.inject.injector import Injector
 
 

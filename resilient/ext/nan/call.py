@@ -202,11 +202,11 @@ class Anomalies(CallExtension):
 
     def finish(self) -> None:
         """Raise Interrupted if the train function has returned with a poisoned state."""
-        self._steps.leave_with(self._protected.context.refused_copy or self._poison.in_committed())
+        self._steps.leave_with(self._protected.context.refused_copy or self._poison.in_checkpoint())
 
     def explain_error(self, error: BaseException) -> Finding | None:
         """Many scripts raise an error at a loss of NaN, which an earlier step has caused."""
-        return self._poison.in_committed()
+        return self._poison.in_checkpoint()
 
     def _end_watch(self) -> None:
         if self._watch is not None:

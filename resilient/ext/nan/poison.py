@@ -13,14 +13,14 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from resilient.core.protocol.model import ResumeKind, ResumePoint
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.extension import StateExtension
 from resilient.core.state.gather import gather_merged
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.parts import Part
 from resilient.core.state.snapshot import StateSnapshot, Tensors
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState
 from resilient.ext.nan.finite import NAN, Scan
 from resilient.ext.nan.messages import Poison
 
@@ -46,14 +46,14 @@ class PoisonCheck(Replicated, StateExtension):
 
     def restored(self, resume_point: ResumePoint) -> None:
         """Accept the restored infinities, if this start has made no step yet. Collective."""
-        point, committed = resume_point, self._live.committed
+        point, checkpoint = resume_point, self._live.checkpoint
         self._context.refused_copy = self.at_start = None
         is_initial = not point.step or point.kind is ResumeKind.INITIAL
-        if self.is_on and committed is not None and (point.is_start or is_initial):
-            self.accepted.update(grades := Scan(committed.tensors()).grades())
+        if self.is_on and checkpoint is not None and (point.is_start or is_initial):
+            self.accepted.update(grades := Scan(checkpoint.tensors()).grades())
             self.at_start = _first(point.step, grades, self.accepted)
             self.share()
-            committed.snapshot.metadata.objects[self.NAME] = self.state_dict()
+            checkpoint.snapshot.metadata.objects[self.NAME] = self.state_dict()
 
     def share(self) -> None:
         """Accept what any rank has accepted, because its shard may come to this one. Collective."""
@@ -63,23 +63,23 @@ class PoisonCheck(Replicated, StateExtension):
 
     def in_objects(self, step: int) -> Poison | None:
         """Return the poison that the protected objects have now. This waits for the device."""
-        registry, committed = self._live.registry, self._live.committed
-        if not self.is_on or registry is None or committed is None:
+        registry, checkpoint = self._live.registry, self._live.checkpoint
+        if not self.is_on or registry is None or checkpoint is None:
             return None
         now = registry.read_tensors()
         grades = Scan(_trained_in(now)).grades()
-        if not committed.step:  # the state of an optimizer has its start in the first step
-            self.accepted |= grades.keys() - committed.tensors().keys()
+        if not checkpoint.step:  # the state of an optimizer has its start in the first step
+            self.accepted |= grades.keys() - checkpoint.tensors().keys()
         return _first(step, grades, self.accepted)
 
-    def in_committed(self) -> Poison | None:
+    def in_checkpoint(self) -> Poison | None:
         """Return the poison in the committed step, unless that is lost. This waits, too."""
-        committed = self._live.committed
-        if not self.is_on or committed is None or committed.is_dirty:
+        checkpoint = self._live.checkpoint
+        if not self.is_on or checkpoint is None or checkpoint.is_dirty:
             return None
-        grades = Scan(_trained_in(committed.snapshot)).grades()
-        poison = _first(committed.step, grades, self.accepted)
-        return poison if poison and committed.verify() else None
+        grades = Scan(_trained_in(checkpoint.snapshot)).grades()
+        poison = _first(checkpoint.step, grades, self.accepted)
+        return poison if poison and checkpoint.verify() else None
 
     def check_copy(self, part: Part) -> CopyScan | None:
         return CopyScan(self._context, part) if self.is_on else None

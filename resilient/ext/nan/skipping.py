@@ -12,8 +12,8 @@ from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.patches import around, patch
 from resilient.core.protocol.events import WorkerRestored
 from resilient.core.protocol.steps import next_run
-from resilient.core.state.committed_step.closures import closure_in
 from resilient.core.state.manifest import Mesh
+from resilient.core.state.training.closures import closure_in
 from resilient.core.torch_private.tensors import runs_step_hooks, update_cell_of
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import InheritedSkips, NanPrecautions

@@ -15,11 +15,11 @@ from typing import Any
 
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.protocol.steps import StepSpans, has_step, joined_steps
-from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.extension import StateExtension
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.snapshot import local_of, same_bits
+from resilient.core.state.training.live import LiveState
 from resilient.ext.nan.messages import NanPrecautions
 
 
@@ -53,11 +53,11 @@ class SkippedSteps(Replicated, StateExtension):
 
     def rewind_buffers(self) -> None:
         """Undo what the forward passes of a skipped step have written, as in a batch norm."""
-        registry, committed = self._live.registry, self._live.committed
-        if registry is None or committed is None:
+        registry, checkpoint = self._live.registry, self._live.checkpoint
+        if registry is None or checkpoint is None:
             return
         for name, buffer in registry.read_buffers().items():
-            now, before = local_of(buffer), committed.snapshot.buffers.get(name)
+            now, before = local_of(buffer), checkpoint.snapshot.buffers.get(name)
             if before is not None and before.shape == now.shape and not same_bits(now, before):
                 now.data.copy_(before)  # a later backward pass would refuse a new version
 

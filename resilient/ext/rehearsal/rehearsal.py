@@ -38,8 +38,8 @@ from resilient.core.patches import around, patch
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, ResumeKind, ResumePoint
 from resilient.core.protocol.page import Page
-from resilient.core.state.committed_step.closures import before_update
 from resilient.core.state.protect import Protected
+from resilient.core.state.training.closures import before_update
 from resilient.core.stderr import one_line, say
 from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError, Interrupted

@@ -181,7 +181,7 @@ class TrainingSequence:
         start = running.wait_for_start()
         running.generation = RankGeneration(process, running.context, start)
         if (start.rank, start.world_size) != (last.rank, last.world_size):
-            running.caller.renew_if_needed(running.context, start, None)  # it will lack a result
+            running.caller.renew_if_needed(running.context, start)  # it will lack a result
         running.generation.enter()
         running.device.unseeded = frozenset()
         call = running.generation.join(running.device, init_process_group=True)

@@ -3,12 +3,12 @@
 import time
 from collections.abc import Set
 
-from resilient.core.state.committed_step.memory import POLL_S
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.extension import StateExtension
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.gather import gather_distinct
 from resilient.core.state.protect import Protected
+from resilient.core.state.training.memory import POLL_S
 from resilient.ext.updates import comparison
 
 
@@ -41,11 +41,11 @@ def keep_for_update(protected: Protected) -> bool:
     memory.end_training()
     memory.copy(is_wanted=True, waits=True)
     checkpoints = context.memory_checkpoints
-    if checkpoints is None or live.committed is None or not memory.is_on:
+    if checkpoints is None or live.checkpoint is None or not memory.is_on:
         return False
     while any(context.reduce([checkpoints.is_sending()])):
         context.progress()
         time.sleep(POLL_S)
-    labels = live.labels_of(live.committed.snapshot, "memory").values()
+    labels = live.labels_of(live.checkpoint.snapshot, "memory").values()
     is_here = set(labels).issubset(checkpoints.labels())
     return not any(context.reduce([not is_here]))

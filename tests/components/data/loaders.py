@@ -66,7 +66,7 @@ class Hooks:
         pass
 
     begin_microbatch = end_pass = abandon_pass = loaded = show_step = withdraw_end = _ignore
-    ask_after_end = open_pass = ask_to_look = is_in_loop = _ignore
+    ask_after_end = open_pass = ask_to_peek = is_in_loop = _ignore
     newest_epoch = current_epoch = property(lambda self: self.epoch)
 
     def call_before_records(self, update: Callable[[], None]) -> None:

@@ -29,9 +29,9 @@ from torch.distributed.tensor.parallel import (
 )
 
 import resilient
-from resilient.core.state.committed_step.disk import DiskSaver
 from resilient.core.state.moving import assembly, restore, shard_checks
 from resilient.core.state.snapshot import local_of
+from resilient.core.state.training.disk import DiskSaver
 from tests.support.waiting import must_leave, wait_at_gate
 
 OUT = Path(os.environ["OUT"])

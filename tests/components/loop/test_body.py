@@ -13,7 +13,7 @@ import resilient
 from resilient.core.loop.final_weights import FinalWeights
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.protocol.resume_point import alone, newest_resume_point
-from resilient.core.state.committed_step.sources import OwnPart
+from resilient.core.state.training.sources import OwnPart
 from resilient.errors import Interrupted
 from tests.components.loop.test_steps import BEGINNING, DATA, Process, train_on
 from tests.components.ranks import run_ranks

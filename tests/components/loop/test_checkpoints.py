@@ -72,7 +72,7 @@ def test_most_steps_only_count_and_a_fault_repeats_them():
             read = set()
             for step in range(1, 24):
                 rank.train_until(step)
-                read.add(rank.context.protected.live.committed.step)
+                read.add(rank.context.protected.live.checkpoint.step)
         assert read == {1, 2, 4, 8, 10, 16, 20}, "the ranks compare themselves at the powers of two"
         assert rank.context.protected.state_copies() == (StateCopy(20, "memory", 0),)
         with rank.enter_with(training := Training(), newest_in(rank)):

@@ -19,8 +19,6 @@ from resilient.core import system_calls
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy, Version
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state import watch
-from resilient.core.state.committed_step.replicas import Replicas
-from resilient.core.state.committed_step.resumption import Resumption
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.disk import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.core.state.encoding import encode
@@ -34,6 +32,8 @@ from resilient.core.state.parts import as_part
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state.record import record_of
 from resilient.core.state.snapshot import StateSnapshot
+from resilient.core.state.training.replicas import Replicas
+from resilient.core.state.training.resumption import Resumption
 from resilient.core.torch_private import gloo
 from resilient.errors import ConfigError, Interrupted
 from tests.components.state.passes import Passes
@@ -433,7 +433,7 @@ def a_wrong_transfer_is_noticed(rank: int, world_size: int, directory: Path) -> 
         objects, group = _build(), dist.group.WORLD
         place = {"rank": rank, "world_size": world_size, "group": group, "handled": ["generators"]}
         protected.protect(objects, resume_point=ResumePoint.in_memory(1, (0,)), **place)
-    assert protected.live.committed.written() == ({"model.a.weight"} if rank else set())
+    assert protected.live.checkpoint.written() == ({"model.a.weight"} if rank else set())
 
 
 def generators_come_late(rank: int, world_size: int, directory: Path) -> None:

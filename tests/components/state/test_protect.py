@@ -666,11 +666,11 @@ def test_parameters_that_only_the_optimizer_knows():
 def test_each_commit_copies_the_buffers_into_the_same_memory():
     protected = Protected()
     run = Run(protected, BUILDS["SGD"]).train(5)
-    mask = protected.live.committed.snapshot.buffers["model.mask"]
+    mask = protected.live.checkpoint.snapshot.buffers["model.mask"]
     run.model.mask.data[-1, -2] = 7
     assert mask[-1, -2] == 1
     run.train(1)
-    second = protected.live.committed.snapshot.buffers
+    second = protected.live.checkpoint.snapshot.buffers
     assert second["model.mask"] is mask and mask[-1, -2] == 7
     assert second["model.norm.running_mean"] is not run.model.norm.running_mean
     assert torch.equal(second["model.norm.running_mean"], run.model.norm.running_mean)
@@ -1310,7 +1310,7 @@ def test_the_state_of_an_optimizer_keeps_its_strides():
         state["basis"] = torch.eye(4) if step == 1 else torch.linalg.qr(torch.rand(4, 4)).Q
         state["exp_avg_sq"] = state["exp_avg_sq"].contiguous()
         checkpoint_step(protected, step)
-    snapshot = protected.live.committed.snapshot
+    snapshot = protected.live.checkpoint.snapshot
     new = build()
     registry = ProtectedObjects({**new, **Protected().own_objects})
     flat = {key: t.contiguous().clone() for key, t in snapshot.states.items()}

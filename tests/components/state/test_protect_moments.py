@@ -12,9 +12,9 @@ from torch import nn
 
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.node_memory.images import NodeMemory
-from resilient.core.state.committed_step.live import FIRST_STEPS
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.protect import Protected
+from resilient.core.state.training.live import FIRST_STEPS
 from tests.components.state.writing import checkpoint_step
 from tests.support.forms import slow
 

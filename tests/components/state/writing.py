@@ -14,7 +14,6 @@ from torch import Tensor
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.core.protocol.storage import CheckpointOptions, StorageSettings
-from resilient.core.state.committed_step.disk import DiskSaver
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.disk.checkpoint_catalog import checkpoints_in
 from resilient.core.state.disk.checkpoint_reader import problem_of
@@ -22,6 +21,7 @@ from resilient.core.state.manifest import Component, Manifest, Metadata, Placeme
 from resilient.core.state.parts import Part, as_part
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import StateSnapshot
+from resilient.core.state.training.disk import DiskSaver
 from resilient_run.core.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until
 

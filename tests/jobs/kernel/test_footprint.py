@@ -79,7 +79,7 @@ ON_DEMAND = (
     "resilient.core.places.bucket",
     "resilient.core.places.fence",
     "resilient.core.process.disk_orders",
-    "resilient.core.state.committed_step.disk",
+    "resilient.core.state.training.disk",
     "resilient.core.state.disk",
     # for sharded states
     "resilient.core.gradients.allreduce",

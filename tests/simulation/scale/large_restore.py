@@ -17,8 +17,6 @@ from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.resume_point import in_runs
 from resilient.core.state import gather
 from resilient.core.state.boxes import MeshAxis
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.memory import MemorySaver
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.roles import encode_labels
 from resilient.core.state.copies.schedule import AUTOMATIC
@@ -26,6 +24,8 @@ from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Entry, Manifest, Placement, Scope
 from resilient.core.state.moving import restore, shard_checks
 from resilient.core.state.moving.transfer import Link
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.memory import MemorySaver
 
 NUM_SLOTS, STEP, GENERATION = 8, 490, 3
 CHECKPOINT_STEPS = 480, 490

@@ -47,7 +47,7 @@ def preloaded_modules(options: Options) -> Iterator[str]:
     if options.checkpoint_dir:
         yield "resilient.core.process.disk_orders"
         yield "resilient.core.loop.disk_trigger"
-        yield "resilient.core.state.committed_step.disk"
+        yield "resilient.core.state.training.disk"
         yield "resilient.core.loop.final_weights"
         yield "resilient_run.ext.storage.sink"
 

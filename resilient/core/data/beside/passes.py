@@ -99,7 +99,7 @@ class PassGroup:
             self.before_steps = consumers.all_generators()
 
     def before_optimizer(self) -> None:
-        """Note the place of each cycle. At the commit, it may have given its next batch already.
+        """Note the place of each cycle. At a checkpoint, it may have given its next batch.
 
         Raises:
             ConfigError: no loader shows where the epoch ends.
@@ -124,7 +124,7 @@ class Passes:
 
     Attributes:
         is_beside: the loader does not lead, or has not led in the newest epoch that has read it.
-        is_look: the request in progress is the first one of an iterator that may only show batches.
+        is_peek: the request in progress is the first one of an iterator that may only show batches.
         is_at_head: the `for` statement of the steps makes this request.
         was_read, has_led: the script has read the loader in this epoch, without or as a leader.
         cycle: the iterator of the newest pass, if a cycle has read all of it.
@@ -133,7 +133,7 @@ class Passes:
 
     def __init__(self) -> None:
         self.name = ""
-        self.is_beside = self.is_look = self.is_at_head = self.was_read = self.has_led = False
+        self.is_beside = self.is_peek = self.is_at_head = self.was_read = self.has_led = False
         self.has_seeded_loads = False
         self.cycle: _CycledPass | None = None
         self._group: PassGroup | None = None
@@ -229,24 +229,24 @@ class Passes:
         self._is_heir = iterator.is_heir and self._is_restored
         self._pass = self._pass._replace(is_next_unread=False)
         if is_driven and self._hooks.is_after_batches:
-            self.is_look = self.is_beside
+            self.is_peek = self.is_beside
         elif is_driven and group.head in (None, request.place):
             self._lead(group, request.place)
         elif not self.has_led:  # else this pass is an evaluation
             is_in_step = group.head is not None and not self._hooks.is_after_batches
             self.is_beside |= self._is_cycled or is_in_step
             is_early = group.head is None and not request.is_of_loop
-            # Debuggers and tracebacks can keep an old iterator alive. So that alone makes no look.
+            # Debuggers and tracebacks can keep an old iterator alive. So that alone makes no peek.
             is_for_steps = iterator.is_before_steps or self._is_cycled or bool(repeaters)
             is_second = self._is_cycle_in_use and not is_for_steps
-            self.is_look = self.is_beside and (is_early or is_second)
-            if is_for_steps and not self.is_look:
+            self.is_peek = self.is_beside and (is_early or is_second)
+            if is_for_steps and not self.is_peek:
                 self._retire_iterator()
             self._requester = weakref.ref(iterator)
-            self.was_read |= not self.is_look
+            self.was_read |= not self.is_peek
             self._early = weakref.ref(iterator) if is_early else None
             self._check_generators(repeaters)
-        self._has_heir &= not (self.is_look and iterator.is_heir)
+        self._has_heir &= not (self.is_peek and iterator.is_heir)
 
     def _retire_iterator(self) -> None:
         if self.is_beside and self._owner is not None and (old := self._owner()) is not None:
@@ -274,7 +274,7 @@ class Passes:
             self.is_beside = True
             self._hooks.leave_step()
         elif self._early() is None:
-            self._hooks.end_look()
+            self._hooks.end_peek()
         else:
             raise ConfigError(
                 f"the script has read an iterator over {self.name} before the batches, "
@@ -335,7 +335,7 @@ class Passes:
 
     def as_cycled(self, batches: Any) -> Any:
         """Return the batches for an iterator after `begin`, which a cycle may read."""
-        if not self._is_cycled or self.is_look:
+        if not self._is_cycled or self.is_peek:
             return batches
         self._hooks.keep_size(f"itertools.cycle keeps the batches of {self.name}: {NO_CYCLE}")
         first = (self._pass.in_cycle or 0) if self._is_heir else None
@@ -376,7 +376,7 @@ class _WatchedPass(Iterator[Any]):
         passes, request = self.passes, IteratorCall.of(sys._getframe(1))
         if (group := passes._group) is None or passes not in group.members:
             return self._read()
-        passes.is_look = False
+        passes.is_peek = False
         if self._is_new:
             self._is_new = False
             passes.begin(self, request)

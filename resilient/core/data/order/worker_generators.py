@@ -86,7 +86,7 @@ def _answer(number: int, prefix: str, states: Mapping[str, bytes]) -> _WorkerRep
             generators.write(given.of_process)
             watch.fill_generators(given.of_data)
         now = generators.read()
-        try:  # each commit has the state, so it leaves out the generators that are still unused
+        try:  # each checkpoint has the state, so it leaves out the generators that are still unused
             seed_as_data_worker(info.seed - info.id, info.id)
             drawn = Drawn(now.without(generators.read()), watch.generators())
         finally:

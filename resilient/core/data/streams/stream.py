@@ -120,7 +120,7 @@ class Stream:
         self._unprotected: Shards = {}  # these shards do not outlive the loader
         self._spares: Shards = {}  # second readers of shards, which leave the position as it is
         self._records: dict[int, _Record] = {}
-        self._encoded = b""  # the records as one value, which a commit need not copy
+        self._encoded = b""  # the records as one value, which a checkpoint need not copy
         self._checksums: dict[str, int] = {}  # of the newest step and the next one, by position
         self._contents: list[list[ShardBatch]] = []  # of each microbatch in the newest step
         self._num_rounds = division.accumulate  # of the newest step

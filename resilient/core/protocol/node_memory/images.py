@@ -109,7 +109,7 @@ class ImageKind(enum.IntEnum):
 
     CHECKPOINT = 0  # a shard of this node or of the previous one
     RECORD = 1  # the small state of one rank, for the checkpoints of the same version
-    RESULT = 2  # the parameters that a training has left; see state/committed_step/result.py
+    RESULT = 2  # the parameters that a training has left; see state/training/result.py
     CONTINUATION = 3  # the state for a new process; see process/new_process.py
 
 

@@ -10,7 +10,7 @@ checkpoint of a job itself.
 3. The writer of shard 0 is the *publisher*. It waits for the receipts, adds the small state of the
    ranks, and writes the index. So a writer may be killed at any time; see checkpoint_folder.py.
 
-Sections can change a step after its commit. So the name of each hidden file has the *version* of
+Sections can change a step after its end. So the name of each hidden file has the *version* of
 its state: the step, and the number of sections. A checkpoint consists of files of one version.
 """
 

@@ -3,7 +3,7 @@
 **If these tensors differ between the ranks, the state of each rank is a shard.** Examples are ZeRO,
 optimizers that keep the momentum of each parameter on one rank, and local SGD. The same holds for
 the large values of other objects; see rank_state.py. The ranks find this out by comparing
-checksums, first at the start and before they commit the first step. From then on, each rank has its
+checksums, first at the start and before they end the first step. From then on, each rank has its
 own part of the state; see parts.py. A new process learns this from the resume point.
 
 On the same number of ranks, each rank gets its old shard as a whole. spreading.py moves the state

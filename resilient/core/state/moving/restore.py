@@ -163,7 +163,7 @@ class Restoration:
         layouts: the layouts of the new modules, if they are on a mesh.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
-        hashes: those that the restored tensors had at their commit, after `load`.
+        hashes: those that the restored tensors had at their checkpoint, after `load`.
         had_no_replicas: the state comes from a single rank or from a mesh, after `describe`. So it
             does not show whether the ranks of a job without a mesh stay equal.
 

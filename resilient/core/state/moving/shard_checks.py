@@ -60,7 +60,7 @@ def check_protectable(registry: ProtectedObjects) -> None:
 def check_others(others: Mapping[str, Tensor]) -> None:
     """Raise ConfigError if an object that is neither a module nor an optimizer has a large tensor.
 
-    This is also checked at each commit, because a moving average may be empty until its first
+    This is also checked at each checkpoint, because a moving average may be empty until its first
     update.
     """
     for key, tensor in others.items():

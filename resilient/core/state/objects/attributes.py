@@ -1,17 +1,17 @@
 """Keeps the attributes of modules, callbacks and plain objects, which declare no state.
 
-An attribute that has changed since `job.protect` is copied at each commit. All other attributes
+An attribute that has changed since `job.protect` is copied at each checkpoint. All other attributes
 stay as the train function has set them. They may depend on the rank, or be too large to copy.
 
 **Each attribute that changes is restored, or is suspected.** walk.py says
 which parts count, and a `Mark` shows each change of them. Three cases lead to a suspicion:
 
 * The value cannot be copied, because it is a function or a new module, for example. Or it belongs
-  to a module, and each commit would take too long for it. The record then lists the attribute.
+  to a module, and each checkpoint would take too long for it. The record then lists the attribute.
 * The change was found late. A step must stay cheap, so it compares only `STEP_COST` of each
-  protected object exactly. At the rest it only glances. `look` compares the rest exactly: when the
+  protected object exactly. At the rest it only glances. `compare_exactly` reads the rest when the
   ranks compare their values, at a checkpoint, and at a fault.
-* The value is too large for a mark, or the process has died before it could `look`.
+* The value is too large for a mark, or the process has died before it could compare it.
 """
 
 import functools
@@ -275,7 +275,7 @@ class AttributeWatch:
     def _value_of(self, key: _Key) -> Any:
         return self._dicts.get(key[0], {}).get(key[1], _DELETED)
 
-    def look(self) -> list[str]:
+    def compare_exactly(self) -> list[str]:
         """Compare exactly what the steps only glance at. Return the paths that only this finds."""
         self._list_attributes()
         self._find_changes()
@@ -466,7 +466,7 @@ class Attributes(AttributeWatch, Fields):
         """Return whether each call of the train function makes this value by itself.
 
         This also holds for a function or a protected object that is filled in before the first
-        commit, as by `self.model = model` at the beginning of the training.
+        checkpoint, as by `self.model = model` at the beginning of the training.
         """
         ruling = self._classifier.classify(value)
         if (ruling.fate is not Fate.REFERENCE and ruling != IS_CODE) or isinstance(value, Tensor):
@@ -605,18 +605,18 @@ class Attributes(AttributeWatch, Fields):
         them, or they are the caches of a library."""
         keys = [key for key in self._missing if key[0] in self.owners]
         if any(map(self._knows_its_state, keys)):
-            self.look()
+            self.compare_exactly()
         loaded = filter(self._knows_its_state, self._changed.intersection(keys))
         lost = filterfalse(self._is_of_library, set(keys).difference(loaded))
         return list(map(self.path_of, lost))
 
-    def uncompared(self, *, has_looked: bool) -> list[str]:
-        """Return the paths of the large attributes whose changes the last commit may lack.
+    def uncompared(self, *, was_compared: bool) -> list[str]:
+        """Return the paths of the large attributes whose changes the last checkpoint may lack.
 
         Args:
-            has_looked: `look` has run after this commit, in the process that has made it.
+            was_compared: `compare_exactly` has run has run since, in the process that has taken it.
         """
-        large = [w for w in self._glanced_at() if w.mark.is_too_large or not has_looked]
+        large = [w for w in self._glanced_at() if w.mark.is_too_large or not was_compared]
         keys = filterfalse(self._is_of_library, (watched.holders[0] for watched in large))
         return list(map(self.path_of, filterfalse(self._knows_its_state, keys)))
 
@@ -802,7 +802,7 @@ class ModuleAttributes(Attributes):
                 del values[key]
         return values
 
-    def look(self) -> list[str]:
+    def compare_exactly(self) -> list[str]:
         forms = list(map(_form_of, self._params.values()))
         for path, before, now in zip(self._params, self._forms, forms, strict=True):
             # DeepSpeed empties the parameters that it has divided, and FSDP1 makes them views.
@@ -814,7 +814,7 @@ class ModuleAttributes(Attributes):
                     "so a fault would now end the job. Convert it before job.protect()",
                 )
         self._forms = forms
-        return super().look()
+        return super().compare_exactly()
 
     def _has_limit(self, key: _Key, value: Any) -> bool:
         return True

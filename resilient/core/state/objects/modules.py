@@ -50,7 +50,7 @@ class BufferSlot(NamedTuple):
 
 class ProtectedModule(Protectable):
     """A protected module. Its `tensors` are its parameters, and its `state_dict` has the results of
-    `get_extra_state()`. A forward pass changes the `buffers`, so each commit copies them.
+    `get_extra_state()`. A forward pass changes the `buffers`, so each checkpoint copies them.
 
     Attributes:
         with_extra_state: the submodules that have such a state, by their keys in `state_dict`.

@@ -361,7 +361,7 @@ class OptimizerAttributes:
             else:
                 items[id(anchor), item.key] = path, item
         self._restored = set(items)
-        # Code that runs again after a restore may have changed more; see committed_step/replay.py.
+        # Code that runs again after a restore may have changed more; see training/replay.py.
         for path, item in self._changes(self._walk(_AttributeReader(self, known, {}))).items():
             anchor = id(self.anchors[item.anchor])
             first, _ = self._first.get(anchor, {}).get(item.key, (_DELETED, b""))

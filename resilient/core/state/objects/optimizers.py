@@ -5,7 +5,7 @@ groups, its `state` and its attributes, and uses neither `state_dict()` nor `loa
 These methods may copy, convert or gather the tensors. optimizer_values.py takes the values apart,
 and optimizer_attributes.py says which attributes are state.
 
-The state tensors are not copied. All other values rarely change between two commits. So
+The state tensors are not copied. All other values rarely change between two checkpoints. So
 `state_dict` only checks whether they are still the same objects.
 
 **A restore writes into what the set-up has made, if the saved optimizer still had that object.**
@@ -148,9 +148,9 @@ class ProtectedOptimizer(Protectable):
         self._is_regrouped = False
         self._deleted: list[list[str]] = []  # as restored. The optimizer may outlive its call.
         self._groups: list[ParameterGroup] = []
-        self.look_again()
+        self.accept_groups()
 
-    def look_again(self) -> None:
+    def accept_groups(self) -> None:
         """Accept the current parameter groups. Call `set_names` afterwards."""
         groups = self.optimizer.param_groups
         self.params: list[Tensor] = [param for group in groups for param in group["params"]]
@@ -211,7 +211,7 @@ class ProtectedOptimizer(Protectable):
         return zlib.crc32("\n".join(self.names).encode())
 
     def has_new_groups(self) -> bool:
-        """Return whether groups or their parameters have changed since `look_again`."""
+        """Return whether groups or their parameters have changed since `accept_groups`."""
         params = chain.from_iterable(group["params"] for group in self.optimizer.param_groups)
         return self._read_sizes() != self._sizes or not all(map(is_, params, self.params))
 
@@ -712,7 +712,7 @@ class KeptGradients(Replicated):
             for one in {id(one): one for one in optimizers}.values()
             if not isinstance(one, OptimizerView)
         ]
-        self._marked: set[int] = set()  # the optimizers that had gradients at an earlier commit
+        self._marked: set[int] = set()  # the optimizers that had gradients at an earlier checkpoint
 
     @classmethod
     def names_in(cls, metadata: Metadata) -> list[str]:

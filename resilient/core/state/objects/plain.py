@@ -31,7 +31,7 @@ class State(SimpleNamespace):
         ...
         stats.total += loss.item()
 
-    After a fault, each rank gets its own values of the last committed step. A value can be a
+    After a fault, each rank gets its own values of the newest checkpoint. A value can be a
     number, a string, a tensor, an array, a random number generator, a plain object, or a container
     of these. The values are copied at each step, without a wait for the GPU.
     """

@@ -569,7 +569,7 @@ class ProtectedObjects:
                     groups[index]["params"][:] = saved
             if is_plain and old.was_regrouped:
                 del groups[len(old.groups) :]
-            entry.look_again()
+            entry.accept_groups()
         self._name_trained()
 
     def set_buffer(self, key: str, tensor: Tensor) -> None:

@@ -1,8 +1,8 @@
 """Restores a scheduler into the containers, arrays and tensors that its set-up has made.
 
 The `load_state_dict()` of torch replaces all attributes, but the script may have other names for
-them; see values.py. So a commit notes where the objects of the set-up still are. After a load, they
-get the loaded content, and return to these places.
+them; see values.py. So a checkpoint notes where the objects of the set-up still are. After a load,
+they get the loaded content, and return to these places.
 """
 
 from collections import deque

@@ -70,8 +70,8 @@ class Shard(Protectable):
         model: the protected module whose parameters lie in the `partitions`.
         can_reshard: the `partitions` are all tensors that differ between the ranks. Each of them
             with optimizer state is a parameter of an optimizer. The number of ranks may change.
-        derives_late: the framework completes the derived parameters only after the commit.
-            Otherwise the job suspects those that differ from the commit after `restored`.
+        derives_late: the framework completes the derived parameters only after the step has ended.
+            Otherwise the job suspects those that differ from the checkpoint after `restored`.
     """
 
     number: int | None = None
@@ -83,7 +83,7 @@ class Shard(Protectable):
     def parts(self) -> Mapping[str, Any]:
         """Return further objects to protect by name, such as modules, optimizers and schedulers.
 
-        The trained tensors may change only from the step of one of these optimizers to the commit.
+        The trained tensors may change only from the step of one of these optimizers to its end.
         """
         return {}
 

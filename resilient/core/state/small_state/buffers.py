@@ -1,8 +1,8 @@
 """The buffers of a module as a part of the small state of a rank.
 
 Torch does not keep buffers equal on all ranks. DDP broadcasts them only before a forward pass, and
-FSDP2 never does. So the statistics of BatchNorm, for example, differ at each commit. A rank keeps
-such buffers in its record; see rank_state.py. A replacement gets all others from another rank.
+FSDP2 never does. So the statistics of BatchNorm, for example, differ at each checkpoint. A rank
+keeps such buffers in its record; see rank_state.py. A replacement gets all others from a peer.
 
 Each rank stores and sends its record, so it leaves out a *constant* buffer, such as a mask.
 Such a buffer has been equal on all ranks and unchanged since their first comparison. Its first

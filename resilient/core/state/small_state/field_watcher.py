@@ -31,7 +31,7 @@ class FieldWatcher(Protocol):
         """Note that the script has put new parts into its modules."""
 
     def before_commit(self, step: int) -> None:
-        """Prepare for the commit of a step, which reads the fields next."""
+        """Prepare for the checkpoint of a step, which reads the fields next."""
 
     def commit(self, step: int) -> None:
         """End a step, whose fields have been read. Its record is made next."""

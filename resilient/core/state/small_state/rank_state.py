@@ -187,7 +187,7 @@ class RankState:
         The small fields are not read again. Some objects show a loaded state only after their next
         use, for example a stream of `datasets`.
         """
-        return RankSnapshot(self.records.committed, *self.fields.pack_large(self.fields.read()[1]))
+        return RankSnapshot(self.records.checkpoint, *self.fields.pack_large(self.fields.read()[1]))
 
     def _record_of(self, values: Values, num_sections: int = 0) -> RankRecord:
         for update in self.before_record:
@@ -340,9 +340,9 @@ class RankState:
                 key: self.fields.first.get(key, b"") for key in self._comparison.differing - known
             }
             self._take(replace(record, values=record.values | without_buffers(first)))
-        self._store(step, self.records.committed)
+        self._store(step, self.records.checkpoint)
         self.records.borrowed.clear()
-        return encode(self.records.committed)
+        return encode(self.records.checkpoint)
 
     def differing_after_resize(self) -> list[str]:
         """Return the values of all ranks that differ, if `restore` has changed the mesh."""
@@ -388,7 +388,7 @@ class RankState:
             generation=self._generation,
             digests=record.digests if record.layout == self._layout else (),
         )
-        self.records.committed = record  # no other process gets it before `settle`
+        self.records.checkpoint = record  # no other process gets it before `settle`
 
     def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:
         if self._random is not None and any(generators):
@@ -399,19 +399,19 @@ class RankState:
     # ------------------------------------------------------------ code that runs again
 
     def rewind_generators(self) -> None:
-        """Set the generators to the committed step."""
+        """Set the generators to the checkpoint."""
         if self._random is not None:
-            self._random.write(self.records.committed.generators)
+            self._random.write(self.records.checkpoint.generators)
 
     def rewind_buffers(self) -> None:
-        """Give the modules the buffers of this rank's committed record."""
+        """Give the modules the buffers of this rank's record of the checkpoint."""
         for name, buffers in self.fields.buffers().items():
-            own = fields_in(self.records.committed.values, name)
+            own = fields_in(self.records.checkpoint.values, name)
             buffers.write({field: load(data) for field, data in own.items() if data})
 
     def rewind_values(self, snapshot: StateSnapshot) -> None:
-        """Set the objects to the committed step, which is that of the snapshot."""
-        self.fields.write(self.records.committed.values, snapshot)
+        """Set the objects to the checkpoint, which is that of the snapshot."""
+        self.fields.write(self.records.checkpoint.values, snapshot)
 
     def read_epoch_start(self, step: int, schedules: Any) -> EpochStart:
         """Return the current state as the beginning of an epoch."""

@@ -32,7 +32,7 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True):
     """The small state with which the current epoch began.
 
     Attributes:
-        step: the number of committed steps at that time.
+        step: the number of steps at that time.
         generators: only those from which the code before the batches has drawn numbers.
         schedules: see `ProtectedObjects.read_schedules`, with the tensors.
         peeks: the places at which this code has read a batch without training on it.
@@ -66,10 +66,10 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         rank: the place on this mesh for which the record was made.
         generation: the generation that has made or restored the record.
         of_loaders: `Hooks.own_state` of each protected loader.
-        digests: of the state that replicas have in common; see committed_step/replicas.py.
+        digests: of the state that replicas have in common; see training/replicas.py.
             Earlier releases have also kept that of the version before.
         early_hooks: the paths at which the script has changed the hooks between `job.protect` and
-            its first commit. The next call must do so again.
+            its first checkpoint. The next call must do so again.
     """
 
     generators: Generators = Generators()

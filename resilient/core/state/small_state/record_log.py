@@ -27,7 +27,7 @@ class RecordLog:
     """The records of the last checkpoints, for the life of the process.
 
     Attributes:
-        committed: the record that was stored last, or that a restore has chosen.
+        checkpoint: the record that was stored last, or that a restore has chosen.
         in_process: the last records that this process has stored, oldest first.
         borrowed: records of any ranks that another process has given to this one, each after its
             step. They are kept until a restore is complete.
@@ -41,7 +41,7 @@ class RecordLog:
     """
 
     def __init__(self, note: Callable[[str], None], store: LooseImages | None) -> None:
-        self.committed = RankRecord()
+        self.checkpoint = RankRecord()
         self.in_process: dict[Version, RankRecord] = {}
         self.borrowed: list[tuple[int, bytes]] = []
         self.local_rank: int | None = None
@@ -52,17 +52,17 @@ class RecordLog:
 
     @property
     def num_sections(self) -> int:
-        """The number of sections that have ended after the committed step."""
-        return self.committed.num_sections
+        """The number of sections that have ended after the checkpoint."""
+        return self.checkpoint.num_sections
 
     @property
     def digests(self) -> tuple[StateDigest, ...]:
-        """The digests in the record of the committed step."""
-        return self.committed.digests
+        """The digests in the record of the checkpoint."""
+        return self.checkpoint.digests
 
     def free(self) -> None:
         """Forget all records of this process, because the job has finished."""
-        self.committed, self.in_process, self.borrowed = RankRecord(), {}, []
+        self.checkpoint, self.in_process, self.borrowed = RankRecord(), {}, []
 
     # ------------------------------------------------------------ storing records
 
@@ -72,7 +72,7 @@ class RecordLog:
         Each rank calls this before the vote on the checkpoint. So if any rank has confirmed the
         checkpoint, all records are stored. This waits neither for a rank nor for the next node.
         """
-        self.committed, version = record, label.version
+        self.checkpoint, version = record, label.version
         earlier = [item for item in self.in_process.items() if item[0] < version]
         self.in_process = dict([*earlier, (version, record)][-NUM_IN_PROCESS:])
         if (store := self._node_store) is None or not self.may_publish(label.step):

@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.fingerprint import checksums_of, digest_of
 from resilient.core.state.gather import add_words, gather_merged
@@ -24,6 +23,7 @@ from resilient.core.state.objects.values import is_generator
 from resilient.core.state.owners import object_of
 from resilient.core.state.small_state.record import record_of
 from resilient.core.state.snapshot import StateSnapshot, Tensors, local_of
+from resilient.core.state.training.live import LiveState
 from resilient.core.torch_private.tensors import unobserved
 from resilient.ext.script_checks.messages import Checksums
 
@@ -40,8 +40,8 @@ def read(live: LiveState) -> dict[str, bytes]:
 
     The tensors must still be those of the commit. This waits for the device.
     """
-    assert live.committed is not None and live.registry is not None
-    snapshot, objects = live.committed.snapshot, live.registry.objects
+    assert live.checkpoint is not None and live.registry is not None
+    snapshot, objects = live.checkpoint.snapshot, live.registry.objects
     # The attributes of an optimizer may be scratch memory.
     scratch = {key for key, entry in snapshot.entries.items() if entry.is_attribute}
     states = {key: tensor for key, tensor in snapshot.states.items() if key not in scratch}

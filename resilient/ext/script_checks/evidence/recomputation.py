@@ -179,10 +179,10 @@ class Evidence(CallExtension):
         return self._finding is not None
 
     def _note_changes(self) -> None:
-        self._has_changes, committed = True, self._live.committed
+        self._has_changes, checkpoint = True, self._live.checkpoint
         self.history.cut("the protected objects have changed")
-        assert committed is not None
-        committed.snapshot.metadata.objects[TrainingHistory.NAME] = self.history.state_dict()
+        assert checkpoint is not None
+        checkpoint.snapshot.metadata.objects[TrainingHistory.NAME] = self.history.state_dict()
 
     def _read_files(self) -> list[StoredSuspicions]:
         """Take in the suspicions of other processes. Return the files that this code has stored."""

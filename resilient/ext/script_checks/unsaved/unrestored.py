@@ -205,7 +205,7 @@ class UnrestoredValues:
         self._suspect(call.gradients.carried, _CARRIED)
         self.look()
         for watcher in call.kept:
-            self._suspect(watcher.uncompared(has_looked=True), _UNCOMPARED)
+            self._suspect(watcher.uncompared(was_compared=True), _UNCOMPARED)
         now = self._compare_surroundings(call, is_final=True)
         if call.first_globals is not None and (found := call.survey_globals(now)) is not None:
             self._suspect(found.changes_since(call.first_globals), _CHANGED)
@@ -312,7 +312,7 @@ class _WatchedCall:
 
     def look(self) -> list[str]:
         """Return the large attributes whose changes the last commits may lack."""
-        late = [path for watcher in self.kept for path in watcher.look()]
+        late = [path for watcher in self.kept for path in watcher.compare_exactly()]
         return late if self._has_unseen else []
 
     def survey(self, *, finds_variable: bool = False) -> Survey:
@@ -374,7 +374,7 @@ class _WatchedCall:
 
     def unseen(self) -> set[str]:
         """Return further paths whose changes only the rank that has made the step could see."""
-        paths = {path for watcher in self.kept for path in watcher.uncompared(has_looked=False)}
+        paths = {path for watcher in self.kept for path in watcher.uncompared(was_compared=False)}
         for name, optimizer in self.optimizers.items():
             # The job never calls this method, so it does not restore what that takes from outside.
             if _reads_global_data(inspect.unwrap(type(optimizer).state_dict)):

@@ -81,7 +81,7 @@ def test_a_survivor_and_a_new_process_keep_the_bits_of_plain_torch(kind, tmp_pat
     for stop, is_new_process in ((3, False), (5, True), (7, False), (8, True), (11, False)):
         model, optimizer = enter(protected, kind, point)
         train(protected, model, optimizer, range(point.step, stop))
-        assert protected.extensions[PoisonCheck].in_committed() is None
+        assert protected.extensions[PoisonCheck].in_checkpoint() is None
         if is_new_process:
             persist(protected, tmp_path)
             protected, point = Protected(**options), ResumePoint(ResumeKind.DURABLE, stop)
@@ -119,7 +119,7 @@ def test_no_commit_copies_the_state(kind):
     make_step(model, optimizer)
     with NewBytes() as counter:
         checkpoint_step(protected, 4)
-    states = protected.live.committed.snapshot.states.values()
+    states = protected.live.checkpoint.snapshot.states.values()
     assert {type(tensor) for tensor in states} <= {torch.Tensor, nn.Parameter}
     assert counter.num_bytes < sum(tensor.nbytes for tensor in states) / 4
 
@@ -378,7 +378,7 @@ def train_on_meshes(rank: int) -> dict[str, tuple[list[str], list[str]]]:
                     old is new["sum"]
                     for old, new in zip(made, optimizer.state.values(), strict=False)
                 )
-                states = entries.state.live.committed.snapshot.states.values()
+                states = entries.state.live.checkpoint.snapshot.states.values()
                 assert {type(local_tensor(tensor)) for tensor in states} == {torch.Tensor}
             point = entries.leave()
         found[kind.__name__] = refusals, notes

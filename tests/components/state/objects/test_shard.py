@@ -6,7 +6,7 @@ from torch import nn
 
 from resilient.adapter import Shard
 from resilient.core.protocol.model import ResumeKind, ResumePoint
-from resilient.core.state.committed_step import resumption
+from resilient.core.state.training import resumption
 from tests.components.state.writing import (
     checkpoint_step,
     persist,

@@ -121,7 +121,7 @@ def test_a_stop_after_the_batches_and_a_start_from_disk(launch, launcher, tmp_pa
 
 LATE = """
 import os, sys, torch, resilient
-from resilient.core.state.committed_step.disk import DiskSaver
+from resilient.core.state.training.disk import DiskSaver
 
 def die_once(*_):
     DiskSaver.persist_last = persist_last

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler
 
 import resilient
-from resilient.core.state.committed_step.disk import DiskSaver
+from resilient.core.state.training.disk import DiskSaver
 from tests.support.waiting import must_leave, wait_at_gate
 
 parser = argparse.ArgumentParser()

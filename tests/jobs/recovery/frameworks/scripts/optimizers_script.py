@@ -77,7 +77,7 @@ def train_plainly(args: argparse.Namespace) -> None:
 def assert_not_copied(job: resilient.Job, optimizers: dict) -> None:
     """Check that a checkpoint reads the very tensors with which the optimizers train."""
     job._call.steps.take_checkpoint()
-    kept = job._call.context.protected.live.committed.snapshot.states.values()
+    kept = job._call.context.protected.live.checkpoint.snapshot.states.values()
     values = tree_leaves([dict(optimizer.state) for optimizer in optimizers.values()])
     tensors = filter(torch.is_tensor, values)
     parts = {id(part) for tensor in tensors for part in plain_parts(tensor, "").values()}

@@ -13,10 +13,6 @@ from resilient.core.places import fence
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.storage import Persist
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState
-from resilient.core.state.committed_step.memory import MemorySaver
-from resilient.core.state.committed_step.sources import Sources
 from resilient.core.state.disk import checkpoint_retention, checkpoint_writer
 from resilient.core.state.disk.checkpoint_catalog import checkpoints_in, is_superseded
 from resilient.core.state.disk.checkpoint_files import DiskRequest, attempt_name
@@ -24,6 +20,10 @@ from resilient.core.state.encoding import encode
 from resilient.core.state.extension import objection_of
 from resilient.core.state.parts import Part
 from resilient.core.state.small_state.record import outline_of
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState
+from resilient.core.state.training.memory import MemorySaver
+from resilient.core.state.training.sources import Sources
 from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
 
 WRITE_TIMEOUT_S = 1200.0
@@ -81,7 +81,7 @@ class DiskSaver:
 
     def _write_record_in_background(self, step: int) -> None:
         """Write the record of one step. The training does not wait for the storage."""
-        records = {self._records.num_sections: encode(self._records.committed)}
+        records = {self._records.num_sections: encode(self._records.checkpoint)}
         threading.Thread(target=self._write_records, args=(step, records), daemon=True).start()
 
     def _write_records(self, step: int, records: Mapping[int, bytes]) -> bool:
@@ -180,8 +180,8 @@ class DiskSaver:
 
     def complete(self) -> None:
         """Write the small state of this rank, and the shards for which `persist` had no memory."""
-        assert self._live.committed is not None
-        step, uncopied, self._uncopied = self._live.committed.step, self._uncopied, []
+        assert self._live.checkpoint is not None
+        step, uncopied, self._uncopied = self._live.checkpoint.step, self._uncopied, []
         self._write_record_in_background(step)
         for request in uncopied:
             self._write_without_copy(request, step)

@@ -9,11 +9,11 @@ from functools import partial
 
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.protocol.setbacks import CopyInterval
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.copies.part_files import estimate_bytes
 from resilient.core.state.copies.schedule import Readiness
 from resilient.core.state.gather import gather
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState
 
 POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 
@@ -82,10 +82,10 @@ class MemorySaver:
 
     def discard(self) -> None:
         """Drop a copy that is not confirmed, because the state is about to be read again."""
-        committed = self._live.committed
-        if self._checkpoints is not None and committed is not None and not committed.is_confirmed:
+        checkpoint = self._live.checkpoint
+        if self._checkpoints is not None and checkpoint is not None and not checkpoint.is_confirmed:
             self._checkpoints.discard()
-            self._is_replaced = self.step == committed.step
+            self._is_replaced = self.step == checkpoint.step
         self._begun = set()
 
     def copy(self, *, is_wanted: bool, waits: bool = False) -> None:
@@ -96,9 +96,9 @@ class MemorySaver:
             waits: the training then waits until they are.
         """
         checkpoints, live = self._checkpoints, self._live
-        if checkpoints is None or live.committed is None:
+        if checkpoints is None or live.checkpoint is None:
             return
-        snapshot, step = live.committed.snapshot, live.committed.step
+        snapshot, step = live.checkpoint.snapshot, live.checkpoint.step
         if not self._context.may_copy(step):
             return
         if self.step == step and self._is_replaced:
@@ -130,24 +130,24 @@ class MemorySaver:
             requests: tell the writer process where to store each. None: it stays in memory.
         """
         checkpoints, live = self._checkpoints, self._live
-        if checkpoints is None or (committed := live.committed) is None:
+        if checkpoints is None or (checkpoint := live.checkpoint) is None:
             return []
-        if requests and committed.is_confirmed and not (self._is_restoring or committed.verify()):
+        if requests and checkpoint.is_confirmed and not (self._is_restoring or checkpoint.verify()):
             return []
-        labels, begun = live.labels_of(committed.snapshot, "memory"), []
+        labels, begun = live.labels_of(checkpoint.snapshot, "memory"), []
         for shard, request in requests.items():
             part = live.part_to_store(shard)
             checks = self._context.extensions.check_copy(part)
             # With shards, a copy for the disk has a slot of its own, and only some nodes make it.
             is_kept = request is None or live.placement.num_shards == 1
             if checkpoints.begin(
-                labels[shard], part, request, watch=committed.watch, is_kept=is_kept, checks=checks
+                labels[shard], part, request, watch=checkpoint.watch, is_kept=is_kept, checks=checks
             ):
                 begun.append(shard)
                 self._begun.update([shard] * is_kept)
         if not live.lasts_until_optimizer:
             checkpoints.wait_for_copies()
-        if committed.is_confirmed:
+        if checkpoint.is_confirmed:
             checkpoints.confirm()
         return begun
 

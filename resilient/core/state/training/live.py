@@ -1,6 +1,6 @@
 """Reads the state of the objects with which the script trains, for a checkpoint.
 
-The tensor state (parameters and optimizer state) is read by reference; see committed.py. The
+The tensor state (parameters and optimizer state) is read by reference; see checkpoint_state.py. The
 metadata, such as buffers, schedulers and the position in the data, is copied. The small state that
 may differ between the ranks is read for each rank; see rank_state.py.
 """
@@ -19,8 +19,7 @@ from torch import Tensor
 
 from resilient.core import on_demand
 from resilient.core.protocol.model import ResumeKind, SourceName, StateCopy
-from resilient.core.state.committed import PARAMETERS, CommittedState, KnownWrites
-from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.checkpoint_state import PARAMETERS, CheckpointState, KnownWrites
 from resilient.core.state.copies.frozen import FrozenParameters
 from resilient.core.state.encoding import contents_of, encode
 from resilient.core.state.fingerprint import checksum, digest_of, hash_of
@@ -37,6 +36,7 @@ from resilient.core.state.small_state.record import (
     record_of,
 )
 from resilient.core.state.snapshot import KINDS, BufferCopies, StateSnapshot, Tensors
+from resilient.core.state.training.context import RankContext
 from resilient.core.state.watch import WriteWatch
 from resilient.core.torch_private.tensors import (
     is_dtensor,
@@ -48,11 +48,11 @@ from resilient.core.torch_private.tensors import (
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
-    from resilient.core.state.committed_step import names as export_names
     from resilient.core.state.moving import shard_checks
+    from resilient.core.state.training import names as export_names
 else:
     shard_checks = on_demand.module("resilient.core.state.moving.shard_checks")
-    export_names = on_demand.module("resilient.core.state.committed_step.names")
+    export_names = on_demand.module("resilient.core.state.training.names")
 
 FIRST_STEPS = 2
 """For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
@@ -63,7 +63,7 @@ class LiveState:
     """The protected objects, and their state at the newest checkpoint.
 
     Attributes:
-        committed: that state, which is kept between two generations, or None.
+        checkpoint: that state, which is kept between two generations, or None.
         placements: the placement of each shard with which this process has trained last. The main
             shard comes first.
         rank_state, records, fields: the small state of this rank, and two of its parts.
@@ -71,12 +71,12 @@ class LiveState:
         step, num_sections: the version of the state that the objects have; see `Version`.
         num_steps: the steps that have ended in the current generation.
         has_read: the state was read since the restore.
-        is_copied: the ranks have begun a memory checkpoint of `committed`.
+        is_copied: the ranks have begun a memory checkpoint of `checkpoint`.
     """
 
     def __init__(self, context: RankContext, rank_state: RankState) -> None:
         self._context = context
-        self.committed: CommittedState | None = None
+        self.checkpoint: CheckpointState | None = None
         self.placements: tuple[Placement, ...] = (Placement(),)
         self.rank_state = rank_state
         self.records, self.fields = rank_state.records, rank_state.fields
@@ -115,8 +115,8 @@ class LiveState:
         # If such a check has failed before, a hook of the script may write while it is restored.
         hashes = {} if self.known_writes.before_batches else hashes
         of_rank = self.rank_state.read_restored()
-        self.committed = self.read(of_rank, hashes=hashes)
-        self.committed.is_confirmed, self.num_sections = True, of_rank.record.num_sections
+        self.checkpoint = self.read(of_rank, hashes=hashes)
+        self.checkpoint.is_confirmed, self.num_sections = True, of_rank.record.num_sections
         self.has_read = self.is_copied = False
         self._num_stepped = 0
         self.accept_scalers()
@@ -129,10 +129,10 @@ class LiveState:
             self._context.page.set_shards(shards, self.placement.num_shards)
 
     def release(self) -> None:
-        """Forget the objects, but keep the committed step."""
+        """Forget the objects, but keep the checkpoint."""
         self.registry, self._states, self._state_sources = None, {}, []
 
-    # ------------------------------------------------------------ the committed step
+    # ------------------------------------------------------------ the checkpoint
 
     @property
     def placement(self) -> Placement:
@@ -147,12 +147,12 @@ class LiveState:
 
     def has_step(self, step: int) -> bool:
         """Return whether this process has a step, as far as is known without `verify`."""
-        committed = self.committed
-        return committed is not None and committed.step == step and not committed.is_dirty
+        checkpoint = self.checkpoint
+        return checkpoint is not None and checkpoint.step == step and not checkpoint.is_dirty
 
     def verify(self) -> bool:
-        """Return whether the committed step is intact; see `CommittedState.verify`."""
-        return self.committed is not None and self.committed.verify()
+        """Return whether the checkpoint is intact; see `CheckpointState.verify`."""
+        return self.checkpoint is not None and self.checkpoint.verify()
 
     def part_of(self, snapshot: StateSnapshot, shard: int) -> Part:
         """Return one of the shards in a snapshot of this process as a part."""
@@ -192,12 +192,12 @@ class LiveState:
 
     def part_to_store(self, shard: int) -> Part:
         """Return a shard for a checkpoint, which keeps the frozen parameters apart."""
-        assert self.committed is not None
-        return self.frozen.identify(self.part_of(self.committed.snapshot, shard))
+        assert self.checkpoint is not None
+        return self.frozen.identify(self.part_of(self.checkpoint.snapshot, shard))
 
     def tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""
-        return {} if self.committed is None else self.committed.tensors()
+        return {} if self.checkpoint is None else self.checkpoint.tensors()
 
     def common_tensors(self) -> Tensors:
         """Return the `tensors` that all ranks have. The attributes of optimizers are left out,
@@ -210,24 +210,24 @@ class LiveState:
         }
 
     def keeps(self, tensors: Sequence[Tensor]) -> list[bool]:
-        """Return for each tensor whether it shares its storage with the committed tensor state."""
-        state = self.committed.tensors().values() if self.committed else ()
+        """Return for each tensor whether it shares its storage with the checkpoint."""
+        state = self.checkpoint.tensors().values() if self.checkpoint else ()
         kept = {plain_storage(local_tensor(tensor)) for tensor in state}
         return [plain_storage(local_tensor(tensor)) in kept for tensor in tensors]
 
-    def committed_parameters(self) -> dict[Tensor, Tensor]:
-        """Return for each parameter its values at the last commit. This needs `keeps_copy`."""
-        assert self.registry is not None and self.committed is not None
-        copies = self.committed.snapshot.parameters
+    def checkpoint_parameters(self) -> dict[Tensor, Tensor]:
+        """Return for each parameter its values at the last checkpoint. This needs `keeps_copy`."""
+        assert self.registry is not None and self.checkpoint is not None
+        copies = self.checkpoint.snapshot.parameters
         return {param: copies[key] for key, param in self.registry.parameters.items()}
 
     def is_untouched(self) -> bool:
         """Return whether the parameters still have the restored values."""
         if self.keeps_copy:
-            pairs = self.committed_parameters().items()
+            pairs = self.checkpoint_parameters().items()
             return all(checksum(param) == checksum(copy) for param, copy in pairs)
-        committed = self.committed
-        return committed is None or not committed.watch.written(committed.tensors(PARAMETERS))
+        checkpoint = self.checkpoint
+        return checkpoint is None or not checkpoint.watch.written(checkpoint.tensors(PARAMETERS))
 
     # ------------------------------------------------------------ the step in progress
 
@@ -249,25 +249,25 @@ class LiveState:
 
     def begin_change(self) -> None:
         """Note that the tensor state is about to change."""
-        committed = self.committed
-        if committed is None or committed.is_dirty:
+        checkpoint = self.checkpoint
+        if checkpoint is None or checkpoint.is_dirty:
             return
         self._context.wait_for_copies()
         if self.keeps_copy:
             return
-        if self._may_learn_early_writes(committed) and not committed.verify():
+        if self._may_learn_early_writes(checkpoint) and not checkpoint.verify():
             self.known_writes.learn(early=PARAMETERS)
-        committed.is_dirty = True
+        checkpoint.is_dirty = True
 
-    def _may_learn_early_writes(self, committed: CommittedState) -> bool:
+    def _may_learn_early_writes(self, checkpoint: CheckpointState) -> bool:
         """Return whether to find out if this step has changed the state before its optimizer.
 
         This only serves `KnownWrites`, and reads the state once more. So it happens in the first
         steps of a job, and then in fewer and fewer steps. A recovery from memory knows the result.
         """
-        if self.known_writes.early or committed.has_marks:
+        if self.known_writes.early or checkpoint.has_marks:
             return False
-        resumed, step = self._context.resume_point, committed.step
+        resumed, step = self._context.resume_point, checkpoint.step
         first_step = 0 if resumed.kind is ResumeKind.MEMORY else resumed.step
         return step - first_step < FIRST_STEPS or (step > resumed.step and is_comparison_due(step))
 
@@ -299,18 +299,18 @@ class LiveState:
 
     # ------------------------------------------------------------ reading the objects
 
-    def read_step(self, *, is_last: bool) -> CommittedState:
-        """Return the state of the step that has ended, in the memory of the committed state.
+    def read_step(self, *, is_last: bool) -> CheckpointState:
+        """Return the state of the step that has ended, in the memory of the checkpoint.
 
         Args:
             is_last: the train function has returned.
         """
-        assert self.registry is not None and self.committed is not None
+        assert self.registry is not None and self.checkpoint is not None
         if self.num_steps <= FIRST_STEPS or self.registry.is_outdated():
             # A script may merge its adapters after the training, or assign its best weights.
             with suppress(ConfigError) if is_last else nullcontext():
                 self._find_new_parts()
-        is_new, self.committed.is_dirty = self.committed.step != self.step, True
+        is_new, self.checkpoint.is_dirty = self.checkpoint.step != self.step, True
         self._context.wait_for_copies()
         of_rank = self.rank_state.read(self.num_sections, step=self.step if is_new else None)
         state = self.read(of_rank)
@@ -319,9 +319,9 @@ class LiveState:
         return state
 
     def store_record(self) -> None:
-        """Keep the small state of this rank for the committed step, here and on the next node."""
-        assert self.committed is not None
-        record, step = record_of(self.committed.snapshot.metadata.record), self.committed.step
+        """Keep the small state of this rank for the checkpoint, here and on the next node."""
+        assert self.checkpoint is not None
+        record, step = record_of(self.checkpoint.snapshot.metadata.record), self.checkpoint.step
         self.records.store(self.placement.state_copy(step, "memory", record.num_sections), record)
 
     @property
@@ -330,7 +330,7 @@ class LiveState:
         has_replicas = self.placement.main.num_shards < self._context.world_size
         return has_replicas and not (self.keeps_copy or self._context.verify_every)
 
-    def _add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> None:
+    def _add_digest(self, state: CheckpointState, of_rank: RankSnapshot) -> None:
         """Put a digest of the state that replicas share into its record; see replicas.py."""
         snapshot = state.snapshot
         record, metadata = of_rank.record, snapshot.metadata
@@ -396,12 +396,12 @@ class LiveState:
 
     def read(
         self, of_rank: RankSnapshot, *, is_apart: bool = False, hashes: Hashes | None = None
-    ) -> CommittedState:
+    ) -> CheckpointState:
         """Return the current state.
 
         Args:
             of_rank: the result of `RankState.read`.
-            is_apart: the committed state must stay valid, so its memory is not used.
+            is_apart: the checkpoint must stay valid, so its memory is not used.
             hashes: see `WriteWatch`.
         """
         registry = self.registry
@@ -424,7 +424,7 @@ class LiveState:
             parameters, states = host_copies(parameters, old), host_copies(states, old)
         tensors = parameters, buffers, states, others
         snapshot = StateSnapshot(self.step, metadata, *tensors, self._entries)
-        return CommittedState(snapshot, WriteWatch(parameters | states, hashes=hashes))
+        return CheckpointState(snapshot, WriteWatch(parameters | states, hashes=hashes))
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:
         """Return the state that the optimizers have read last, and update the entries."""

@@ -4,14 +4,14 @@ A job that starts from disk may have new objects, or other hyperparameters; see 
 user is told of each change, and the code that runs again before the first step must not undo it.
 """
 
-from resilient.core.state.committed_step import settings
-from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.objects.values import load
 from resilient.core.state.small_state.record import EpochStart
+from resilient.core.state.training import settings
+from resilient.core.state.training.live import LiveState
 
 
 class ScriptChanges:
-    """The differences between the script and its checkpoint, until the first commit.
+    """The differences between the script and its checkpoint, until the first step.
 
     Attributes:
         new_settings: the hyperparameters that the script has changed. It is None until
@@ -82,7 +82,7 @@ class ScriptChanges:
         return bool(self._changes or self.new_settings)
 
     def take(self) -> list[str]:
-        """Return all these changes, and forget them, because a committed step includes them."""
+        """Return all these changes, and forget them, because the next checkpoint includes them."""
         changes = self._changes + settings.describe(
             self._restored_settings, self.new_settings or {}
         )

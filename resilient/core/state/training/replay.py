@@ -6,13 +6,13 @@ batch runs a second time. The restored step already includes its effects.
 
 from dataclasses import replace
 
-from resilient.core.state.committed import NOTHING, PARAMETERS, CommittedState
-from resilient.core.state.committed_step import settings
-from resilient.core.state.committed_step.changes import ScriptChanges
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState, host_copies
+from resilient.core.state.checkpoint_state import NOTHING, PARAMETERS, CheckpointState
 from resilient.core.state.small_state.record import EpochStart
 from resilient.core.state.snapshot import Tensors, local_of
+from resilient.core.state.training import settings
+from resilient.core.state.training.changes import ScriptChanges
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState, host_copies
 from resilient.errors import CheckpointMissing
 
 
@@ -28,30 +28,30 @@ class Replay:
 
     def release(self) -> None:
         """Undo the writes of code that was interrupted, and free what was saved for this."""
-        if self._live.committed is not None:
-            self.undo_writes(self._live.committed)
+        if self._live.checkpoint is not None:
+            self.undo_writes(self._live.checkpoint)
         self._saved, self._has_unseen = {}, False
 
     def rewind_rng(self) -> None:
-        """Set the random number generators back to the committed step, when the first batch is
+        """Set the random number generators back to the checkpoint, when the first batch is
         requested.
 
         After a fault, the train function may draw random numbers again before its loop. A run
         without a fault would not do this, so it must not change the training.
         """
         live = self._live
-        if live.committed is not None and not live.num_steps:
+        if live.checkpoint is not None and not live.num_steps:
             live.rank_state.rewind_generators()
 
     def rewind_small_state(self) -> None:
         """Restore the generators, schedulers, hyperparameters and other small objects to the
-        committed step. Parameters, buffers and the state of optimizers stay as they are."""
+        checkpoint. Parameters, buffers and the state of optimizers stay as they are."""
         live = self._live
         self.rewind_rng()
-        committed, registry = live.committed, live.registry
-        if committed is not None and registry is not None and not live.num_steps:
-            registry.restore_others(committed.snapshot)
-            live.rank_state.rewind_values(committed.snapshot)
+        checkpoint, registry = live.checkpoint, live.registry
+        if checkpoint is not None and registry is not None and not live.num_steps:
+            registry.restore_others(checkpoint.snapshot)
+            live.rank_state.rewind_values(checkpoint.snapshot)
             live.accept_scalers()
             if self._changes.new_settings:
                 settings.apply(self._changes.new_settings, schedules := registry.read_schedules())
@@ -61,8 +61,8 @@ class Replay:
         """Find out whether the following code writes to the tensor state, until `begin_batches`."""
         live = self._live
         self._context.wait_for_copies()
-        if live.committed is not None and not live.committed.has_marks:
-            live.committed.mark()
+        if live.checkpoint is not None and not live.checkpoint.has_marks:
+            live.checkpoint.mark()
 
     def expect_repetition(self, *, is_unknown: bool) -> None:
         """Prepare for `rewind_modules`, because code runs again that the restored step includes.
@@ -74,13 +74,13 @@ class Replay:
             is_unknown: the code was not watched the first time, so it may change parameters.
         """
         live = self._live
-        assert live.committed is not None
+        assert live.checkpoint is not None
         extent = max(live.known_writes.before_batches, PARAMETERS if is_unknown else NOTHING)
-        tensors = live.committed.tensors(extent).items()
+        tensors = live.checkpoint.tensors(extent).items()
         self._saved = {key: local_of(tensor).to("cpu", copy=True) for key, tensor in tensors}
 
     def rewind_modules(self, *, is_early: bool = False) -> None:
-        """Restore the modules and the state of the optimizers to the committed step.
+        """Restore the modules and the state of the optimizers to the checkpoint.
 
         Args:
             is_early: another call or `check_unseen_writes` follows, which reads the whole state.
@@ -91,58 +91,58 @@ class Replay:
         """
         live = self._live
         live.follow_modules()
-        committed, registry = live.committed, live.registry
-        if committed is None or registry is None:
+        checkpoint, registry = live.checkpoint, live.registry
+        if checkpoint is None or registry is None:
             return
-        self.undo_writes(committed)
-        self._has_unseen = is_early and not committed.is_dirty
+        self.undo_writes(checkpoint)
+        self._has_unseen = is_early and not checkpoint.is_dirty
         if not self._has_unseen:
-            self._refuse_writes(committed, committed.written())
+            self._refuse_writes(checkpoint, checkpoint.written())
         # The optimizers would use the memory of the copy.
-        states = committed.snapshot.states
+        states = checkpoint.snapshot.states
         states = host_copies(states, {}) if live.keeps_copy else states
-        registry.restore(replace(committed.snapshot, states=states))
-        committed.mark()
+        registry.restore(replace(checkpoint.snapshot, states=states))
+        checkpoint.mark()
 
     def check_unseen_writes(self) -> None:
         """Complete an early `rewind_modules`, because the script has left out its batches.
 
         The writes that the marks show are newer than that call, and count.
         """
-        if self._has_unseen and (committed := self._live.committed) is not None:
+        if self._has_unseen and (checkpoint := self._live.checkpoint) is not None:
             self._has_unseen = False
-            if not committed.is_dirty:
-                self._refuse_writes(committed, committed.written() - committed.take_marks())
+            if not checkpoint.is_dirty:
+                self._refuse_writes(checkpoint, checkpoint.written() - checkpoint.take_marks())
 
-    def _refuse_writes(self, committed: CommittedState, written: set[str]) -> None:
+    def _refuse_writes(self, checkpoint: CheckpointState, written: set[str]) -> None:
         if written:
-            self._live.known_writes.learn(before_batches=committed.extent_of(written))
-            committed.is_dirty = True
+            self._live.known_writes.learn(before_batches=checkpoint.extent_of(written))
+            checkpoint.is_dirty = True
             raise CheckpointMissing(
                 "the code between job.protect() and the batches has written to parameters or "
                 "optimizer state, which it did not before the fault: load weights before "
                 "job.protect()",
                 rank=self._context.rank,
-                step=committed.step,
+                step=checkpoint.step,
             )
 
     def begin_batches(self) -> None:
         """End the watch of `watch_writes`. Changes that were not undone belong to the next step."""
         self._saved = {}
-        if self._live.committed is not None:
-            self.undo_writes(self._live.committed)
+        if self._live.checkpoint is not None:
+            self.undo_writes(self._live.checkpoint)
 
-    def undo_writes(self, committed: CommittedState) -> None:
+    def undo_writes(self, checkpoint: CheckpointState) -> None:
         """Take the marks, learn from them, and write back what was saved."""
-        if not committed.has_marks:
+        if not checkpoint.has_marks:
             return
-        touched, tensors = committed.take_marks(), committed.tensors()
-        self._live.known_writes.learn(before_batches=committed.extent_of(touched))
-        for key in committed.watch.written({key: tensors[key] for key in self._saved}):
+        touched, tensors = checkpoint.take_marks(), checkpoint.tensors()
+        self._live.known_writes.learn(before_batches=checkpoint.extent_of(touched))
+        for key in checkpoint.watch.written({key: tensors[key] for key in self._saved}):
             if (local := local_of(tensors[key])).shape == self._saved[key].shape:
                 local.copy_(self._saved[key])
-        if committed.watch.written({key: tensors[key] for key in touched - self._saved.keys()}):
-            committed.is_dirty = True  # this is no early write of the next step
+        if checkpoint.watch.written({key: tensors[key] for key in touched - self._saved.keys()}):
+            checkpoint.is_dirty = True  # this is no early write of the next step
 
     def drop_added_groups(self) -> None:
         """Remove what the script has added to the optimizers after `protect`, because the code

@@ -18,7 +18,7 @@ from resilient.core.state.moving.holders import ShardMap, whole
 from resilient.core.state.moving.restore import RankOptions
 
 if TYPE_CHECKING:
-    from resilient.core.state.committed_step.names import FindModels
+    from resilient.core.state.training.names import FindModels
 
 
 def _nothing() -> None:

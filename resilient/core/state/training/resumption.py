@@ -15,11 +15,6 @@ from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.ranks import describe, from_spans
-from resilient.core.state.committed_step.changes import ScriptChanges
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState
-from resilient.core.state.committed_step.memory import MemorySaver
-from resilient.core.state.committed_step.sources import LoadedParts, Sources, copies_in
 from resilient.core.state.manifest import Placement, StateDivision
 from resilient.core.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.core.state.moving.transfer import Link
@@ -30,6 +25,11 @@ from resilient.core.state.parts import Part
 from resilient.core.state.small_state.rank_state import RecordsLost
 from resilient.core.state.small_state.record import num_sections_in, outline_of
 from resilient.core.state.snapshot import StateSnapshot
+from resilient.core.state.training.changes import ScriptChanges
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState
+from resilient.core.state.training.memory import MemorySaver
+from resilient.core.state.training.sources import LoadedParts, Sources, copies_in
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
 
 if TYPE_CHECKING:
@@ -145,8 +145,8 @@ class Resumption:
         if resume_point.kind is ResumeKind.INITIAL:
             live.rank_state.rewind_buffers()  # DDP has made them equal, if it should
             return
-        assert live.committed is not None
-        snapshot, peers = live.committed.snapshot, self._context.peers()
+        assert live.checkpoint is not None
+        snapshot, peers = live.checkpoint.snapshot, self._context.peers()
         try:
             record = live.rank_state.settle(peers, handled=handled)
         except RecordsLost as lost:

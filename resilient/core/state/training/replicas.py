@@ -18,9 +18,6 @@ import msgspec
 from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import ResumeKind
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import FIRST_STEPS, LiveState
-from resilient.core.state.committed_step.memory import MemorySaver
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.fingerprint import checksums_of, digest_of, id_of, with_checksums
 from resilient.core.state.gather import gather_merged, is_sum_zero
@@ -35,6 +32,9 @@ from resilient.core.state.parts import in_component
 from resilient.core.state.small_state.buffers import PREFIX
 from resilient.core.state.small_state.record import StateDigest, record_of
 from resilient.core.state.snapshot import StateSnapshot
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import FIRST_STEPS, LiveState
+from resilient.core.state.training.memory import MemorySaver
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class Replicas:
             ConfigError: they were not, and a rank has lost its own values.
         """
         context, live, point = self._context, self._live, self._context.resume_point
-        if (group := context.peers()) is None or not live.takes_digests or live.committed is None:
+        if (group := context.peers()) is None or not live.takes_digests or live.checkpoint is None:
             return
         is_restored = point.step > 0 and point.kind is not ResumeKind.INITIAL
         records = live.rank_state.restored_digests() if is_restored else []
@@ -122,7 +122,7 @@ class Replicas:
         for report in reports:
             by_shard.setdefault(report.shard, []).extend(report.digests)
         if any(map(_differ, by_shard.values())) and not all(one.has_own for one in reports):
-            live.committed.is_dirty = True  # no later start may continue with this state
+            live.checkpoint.is_dirty = True  # no later start may continue with this state
             raise ConfigError(
                 f"the replicas have begun to differ shortly before step {point.step}, and a rank "
                 "has lost its own values. Keep the replicas equal. If they are meant to differ, "
@@ -130,15 +130,15 @@ class Replicas:
             )
 
     def digests_differ(self) -> bool:
-        """Return whether the committed step differs between ranks that could become shards.
+        """Return whether the checkpoint differs between ranks that could become shards.
         Collective, if they could."""
         live = self._live
         if self._has_common and live.registry is not None:
             return self._common_differs(live.registry)
         if not self._is_whole or not live.takes_digests:
             return False
-        assert live.committed is not None
-        digests = record_of(live.committed.snapshot.metadata.record).digests
+        assert live.checkpoint is not None
+        digests = record_of(live.checkpoint.snapshot.metadata.record).digests
         own = digests[-1].value if digests else 0
         highest, inverted_lowest = self._context.reduce([own, ~own] if own else [-(1 << 63)] * 2)
         return highest > ~inverted_lowest
@@ -211,7 +211,7 @@ class Replicas:
         placement, registry = live.placement, live.registry
         name = object_of(key.removeprefix(PREFIX))
         is_apart = placement.main.num_shards == context.world_size or name in placement.owned_names
-        if registry is None or live.committed is None or is_apart:
+        if registry is None or live.checkpoint is None or is_apart:
             return
         may_divide = self._is_whole and not live.keeps_copy
         if may_divide and name in placement.owners:
@@ -239,9 +239,9 @@ class Replicas:
             ConfigError: the script has forgotten DDP.
         """
         live = self._live
-        registry, committed, group = live.registry, live.committed, self._context.peers()
+        registry, checkpoint, group = live.registry, live.checkpoint, self._context.peers()
         is_first, self.must_compare = self.must_compare, False
-        if registry is None or committed is None or group is None:
+        if registry is None or checkpoint is None or group is None:
             return
         if self._layouts is not None:  # no checkpoint could have the values of all replicas
             shard_checks.check_replicas(registry, self._layouts, live.placement.mesh, group)
@@ -255,9 +255,9 @@ class Replicas:
             return
         owned = self._find_owned(registry)
         # `--verify-every` takes a later difference for a fault.
-        if not (committed.step and self._context.verify_every):
+        if not (checkpoint.step and self._context.verify_every):
             unused, self._unused = self._unused, None
-            is_first, is_start = is_first or committed.step == 0, live.has_step(0)
+            is_first, is_start = is_first or checkpoint.step == 0, live.has_step(0)
             flags = {"is_first": is_first, "is_start": is_start, "has_ddp": has_ddp}
             if line := rank_shards.find_difference(registry, group, unused, owned, **flags):
                 self._become_shards(line, unused)
@@ -314,7 +314,7 @@ class Replicas:
     def _divide_again(self, shard_map: ShardMap, *, was_resized: bool = False) -> None:
         """Continue with other shards, and begin their checkpoints. Collective."""
         context, live = self._context, self._live
-        assert live.committed is not None
+        assert live.checkpoint is not None
         step, old = live.step, live.placement
         if (checkpoints := context.memory_checkpoints) and context.may_publish(step):
             checkpoints.erase_sharding(old.sharding_id)  # or all ranks would get the state of one
@@ -324,10 +324,10 @@ class Replicas:
         context.divide(shard_map)
         if context.checkpoint_directory:
             checkpoint_writer.forget_records(context.checkpoint_directory, context.rank, step)
-        # If the step in progress has overwritten the committed one, the copies begin after it.
+        # If the step in progress has overwritten the checkpoint, the copies begin after it.
         (first,) = max(context.distinct([step if live.has_step(step) else step + 1]))
         self._memory.enter(place.generation, first)
-        if first == step and live.committed.is_confirmed:  # else a checkpoint is being taken
+        if first == step and live.checkpoint.is_confirmed:  # else a checkpoint is being taken
             live.store_record()
             self._memory.copy(is_wanted=False)
 

@@ -13,12 +13,12 @@ from functools import partial
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import ResumePoint, SourceName, StateCopy
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.extension import StateSource
 from resilient.core.state.moving.restore import Holdings
 from resilient.core.state.parts import Part
 from resilient.core.state.small_state.record import num_sections_in
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState
 from resilient.errors import CheckpointMissing
 
 
@@ -29,13 +29,13 @@ class OwnPart:
         self._live = live
 
     def labels(self) -> list[StateCopy]:
-        state = self._live.committed
+        state = self._live.checkpoint
         if state is None or state.is_dirty or not state.is_confirmed:
             return []
         return list(self._live.labels_of(state.snapshot, "live").values())
 
     def open(self, label: StateCopy) -> Part:
-        state = self._live.committed
+        state = self._live.checkpoint
         assert state is not None
         part = self._live.part_of(state.snapshot, label.shard)
         return part._replace(hashes=state.watch.hashes(part.tensors))
@@ -143,11 +143,11 @@ class Sources:
 
     def give_up(self) -> None:
         """Forget the own part and the borrowed parts, so that their memory can be freed."""
-        self._live.committed, self.borrowed = None, []
+        self._live.checkpoint, self.borrowed = None, []
 
     def _give_up_own(self) -> None:
         """Forget the own part, because the restore may overwrite its tensors."""
-        self._live.committed = None
+        self._live.checkpoint = None
 
 
 def copies_in(*sources: StateSource) -> dict[StateCopy, Callable[[], Part]]:

@@ -13,10 +13,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from resilient.core.protocol.node_memory.images import ImageKind
-from resilient.core.state.committed import CommittedState
-from resilient.core.state.committed_step.context import RankContext
-from resilient.core.state.committed_step.live import LiveState
-from resilient.core.state.committed_step.replay import Replay
+from resilient.core.state.checkpoint_state import CheckpointState
 from resilient.core.state.encoding import encode
 from resilient.core.state.fingerprint import checksums_of
 from resilient.core.state.manifest import Metadata
@@ -28,6 +25,9 @@ from resilient.core.state.small_state.record import (
     with_values_of,
 )
 from resilient.core.state.snapshot import StateSnapshot, Tensors
+from resilient.core.state.training.context import RankContext
+from resilient.core.state.training.live import LiveState
+from resilient.core.state.training.replay import Replay
 
 
 class _Result(NamedTuple):
@@ -37,7 +37,7 @@ class _Result(NamedTuple):
         checksums: of the parameters of the script, at the time when the result was set aside.
     """
 
-    state: CommittedState
+    state: CheckpointState
     checksums: dict[str, int]
 
 
@@ -59,45 +59,47 @@ class KeptResult:
     def release(self) -> None:
         self._result, self.is_returning = None, False
 
-    def keep(self, *, is_committed: bool, is_sure: bool = True) -> None:
+    def keep(self, *, has_checkpoint: bool, is_sure: bool = True) -> None:
         """Set the current state aside, because the script may overwrite it after its training.
 
         If another step follows, this has no effect. Otherwise the last checkpoint has this state.
         The first rank of each shard on a node copies its parameters into a held image for this.
 
         Args:
-            is_committed: the newest checkpoint has this state. Otherwise the newest step has none,
-                or is made or held, or the code after the batches of an epoch changes it.
+            has_checkpoint: the newest checkpoint has this state. Otherwise the newest step has
+                none, or is made or held, or the code after the batches of an epoch changes it.
             is_sure: everything so far belongs to the training. Otherwise a result that was set
                 aside before stays, if other weights have replaced it since.
         """
         live = self._live
         live.follow_modules()
-        committed, registry = live.committed, live.registry
-        if not self._context.checkpoint_directory or committed is None or registry is None:
+        checkpoint, registry = live.checkpoint, live.registry
+        if not self._context.checkpoint_directory or checkpoint is None or registry is None:
             return
-        if is_committed and self._result is not None and committed is self._result.state:
+        if has_checkpoint and self._result is not None and checkpoint is self._result.state:
             return
         if not is_sure and self.is_overwritten():
             return
         self._context.wait_for_copies()
         self._result = None  # frees its memory
-        if is_committed:
+        if has_checkpoint:
             self._replay.begin_batches()
-            if not committed.verify():
+            if not checkpoint.verify():
                 return
-            state = live.committed = self._set_apart(committed)  # a stop may come before the return
+            state = live.checkpoint = self._set_apart(
+                checkpoint
+            )  # a stop may come before the return
         else:
             state = self._set_apart(live.read(live.rank_state.read(0), is_apart=True))
         self._result = _Result(state, checksums_of(registry.parameters))
 
-    def _set_apart(self, state: CommittedState) -> CommittedState:
+    def _set_apart(self, state: CheckpointState) -> CheckpointState:
         """Return a state that survives a write to the parameters, if the node has room for them."""
         snapshot, places, rank = state.snapshot, self._context.places, self._context.rank
         if not self._live.keeps_copy and rank == places.index(places[rank]):
             with suppress(OSError):  # a write then costs the last checkpoint, and the job says so
                 snapshot = replace(snapshot, parameters=self._copy_parameters(snapshot))
-        apart = CommittedState(snapshot, state.watch)
+        apart = CheckpointState(snapshot, state.watch)
         apart.is_confirmed = state.is_confirmed
         return apart
 
@@ -124,19 +126,19 @@ class KeptResult:
     @property
     def is_newer(self) -> bool:
         """Whether a state was set aside that the newest checkpoint does not have."""
-        return self._result is not None and self._result.state is not self._live.committed
+        return self._result is not None and self._result.state is not self._live.checkpoint
 
     def forget(self) -> None:
         self._result = None
 
-    def in_place_of(self, later: CommittedState) -> CommittedState:
+    def in_place_of(self, later: CheckpointState) -> CheckpointState:
         """Return the result in place of the state with which the train function has returned.
 
         Only the objects of the runtime come from the later state. They know that the epoch is over.
         """
         if self._result is None or not self.is_returning or self._live.registry is None:
             return later
-        state = CommittedState(self._result.state.snapshot, self._result.state.watch)
+        state = CheckpointState(self._result.state.snapshot, self._result.state.watch)
         self._result = self._result._replace(state=state)
         own = [
             name
@@ -155,9 +157,9 @@ class KeptResult:
     def end_function(self) -> None:
         """Note that the train function has returned, and its last checkpoint is taken."""
         self._context.wait_for_copies()
-        committed = self._live.committed
-        if committed is None or self._live.registry is None or committed.is_dirty:
+        checkpoint = self._live.checkpoint
+        if checkpoint is None or self._live.registry is None or checkpoint.is_dirty:
             return
-        committed.take_marks()  # there are some if no epoch was left
-        if not committed.verify() and not self._context.checkpoint_directory:
-            committed.accept()  # no checkpoint is written, and a recovery can use the changed state
+        checkpoint.take_marks()  # there are some if no epoch was left
+        if not checkpoint.verify() and not self._context.checkpoint_directory:
+            checkpoint.accept()  # nothing is written, and a recovery can use the changed state

@@ -20,7 +20,7 @@ NOTHING, PARAMETERS, EVERYTHING = range(3)
 """How much of the tensor state some code writes to."""
 
 
-class CommittedState:
+class CheckpointState:
     """The state of one step in this process.
 
     Attributes:
