@@ -6,8 +6,9 @@ batches of an epoch begins, the state of the step before is gone. A step has the
 """
 
 import math
+from collections.abc import Hashable
 
-_MAX_MISSES = 1024
+_MAX_MISSES = 4
 """A section that has stayed away for so many periods is taken not to come again."""
 
 
@@ -16,9 +17,7 @@ class Forecast:
 
     def __init__(self) -> None:
         self._end = 0, math.inf  # a step, and the last one of its epoch as far as it is known
-        self._section_step: int | None = None  # the step of the newest section
-        self._period = 0  # the steps between two sections, or 0 if there was only one
-        self._guess = 0  # the period that the first section suggests
+        self._sections: dict[Hashable, tuple[int, int]] = {}  # the newest step, and the period
 
     def expect_end(self, step: int, num_steps: float) -> None:
         """Note how many steps will probably follow this one in its epoch."""
@@ -29,21 +28,21 @@ class Forecast:
         """Note that the last step of the epoch has begun."""
         self._end = 0, math.inf
 
-    def note_section(self, step: int, shown_step: int) -> None:
-        """Note a section in the body of a step.
+    def note_section(self, place: Hashable, step: int, shown_step: int) -> None:
+        """Note a section in the body of a step. It will probably come again at the same distance.
 
         Args:
-            shown_step: the value of `job.step` there. Scripts test it for a multiple of a number.
+            place: of the section in the script.
+            shown_step: the value of `job.step` there. Scripts test it for a multiple of a number,
+                so it is the guess for the first period.
         """
-        if self._section_step is None:
-            self._guess = shown_step
-        else:
-            self._period = math.gcd(self._period, step - self._section_step)
-        self._section_step = step
+        last, period = self._sections.get(place, (step, shown_step))
+        self._sections[place] = step, step - last or period
 
     def has_section(self, step: int) -> bool:
         """Return whether this step has had a section, or the next one will probably have one."""
-        return step == self._section_step or step == self._before_section(step)
+        has_had = any(last == step for last, _ in self._sections.values())
+        return has_had or step == self._before_section(step)
 
     def is_before_end(self, step: int) -> bool:
         """Return whether the next step may be the last one of its epoch."""
@@ -54,9 +53,9 @@ class Forecast:
         return min(self._end[1] - 1, self._before_section(step))
 
     def _before_section(self, step: int) -> float:
-        period = self._period or self._guess
-        if self._section_step is None or not period:
-            return math.inf
-        if step > self._section_step + _MAX_MISSES * period:
-            return math.inf
-        return step + (self._section_step - 1 - step) % period
+        steps = (
+            step + (last - 1 - step) % period
+            for last, period in self._sections.values()
+            if period and step < last + _MAX_MISSES * period
+        )
+        return min(steps, default=math.inf)

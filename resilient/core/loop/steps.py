@@ -633,7 +633,8 @@ class Steps:
             self._leave_body()  # a stop in this section needs the step before
         self._end_if_made()
         if is_in_loop:
-            self.checkpoints.forecast.note_section(self.step + (not follows_step), self.step)
+            forecast, step = self.checkpoints.forecast, self.step
+            forecast.note_section(site, step + (not follows_step), step)
         if self.phase is StepPhase.STEPPING:  # else the end of the batches has done this
             self.check_state()  # the section may save the model
         for hooks in self.hooks:
