@@ -345,7 +345,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             self.end_epoch()
         is_further = self._loop is not None and (self.num_done or hooks.is_in_loop())
         if is_further or not hooks.begin_pass():
-            yield from self._peek()
+            yield from self._peek_at_epoch()
             return
         loop = self._loop = object()
         self._num_earlier = self._num_taken
@@ -374,7 +374,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
                 self.close(is_final=False)
         hooks.end_pass()
 
-    def _peek(self) -> Iterator[Any]:
+    def _peek_at_epoch(self) -> Iterator[Any]:
         """Yield the batches of the epoch for an evaluation. The position stays as it is."""
         hooks, moments = self._hooks, dict(self._hooks.writes.moments)
         try:
