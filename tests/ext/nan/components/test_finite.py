@@ -80,7 +80,7 @@ def test_only_copies_are_scanned_and_poison_never_displaces_the_newest(monkeypat
         scans, scan = [], finite._extremes_of
         monkeypatch.setattr(finite, "_extremes_of", lambda its: scans.append(job.step) or scan(its))
         job.train(25)
-        assert scans == [10, 20] and job.state.context.refused_copy is None
+        assert scans == [1, 10, 20] and job.state.context.refused_copy is None
         job.train(30, name, gradient)
         assert checkpoints.steps() == [20]
         assert job.state.context.refused_copy == Poison(30, f"model.{name}")

@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader, Subset
 
 import resilient
 from resilient.core.protocol.model import ResumePoint
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.errors import Interrupted
 from tests.components.loop.test_steps import BEGINNING, Process
 
@@ -120,9 +122,10 @@ def test_a_kept_generator_may_be_read_with_next():
                 optimizer.step()
                 yield batch
 
-    process, point, found = Process(), BEGINNING, []
-    for fault in 2, 4, 9, None:
-        with contextlib.suppress(Interrupted), process.enter(point) as job:
-            found.extend(train(job, fault))
-        point = ResumePoint.in_memory(fault or 0, (0,))
+    with contextlib.closing(NodeMemory.create()) as memory:
+        process, point, found = Process(copies=MemoryCheckpoints(memory, 1, print)), BEGINNING, []
+        for fault in 2, 4, 9, None:
+            with contextlib.suppress(Interrupted), process.enter(point) as job:
+                found.extend(train(job, fault))
+            point = ResumePoint.in_memory(fault or 0, (0,))
     assert found == list(range(1, 13))

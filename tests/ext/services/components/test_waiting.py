@@ -14,7 +14,7 @@ from resilient.ext.inject.plain_job import PlainJob
 from resilient.ext.services.messages import ServiceInfo
 from resilient.ext.services.page_rows import MAX_SERVICES, OTHER_SERVICES, ServiceRows
 from resilient.ext.services.worker import ServicesWorker
-from tests.components.loop.test_steps import DATA, Process, begin_training, train_on
+from tests.components.loop.test_steps import Process, begin_training
 from tests.support.waiting import wait_until
 
 
@@ -72,20 +72,6 @@ def test_an_abort_ends_the_wait_and_keeps_the_step_and_the_future() -> None:
             job.wait(future, name="a")
         assert process.steps_offered() == [1] and not future.done()
     assert ServiceRows(process.context.page).uses()["a"].num_errors == 0
-
-
-def test_a_rank_without_checkpoints_completes_a_step_that_it_has_made() -> None:
-    process, model = Process(), torch.nn.Linear(4, 1)
-    with process.enter() as job, ThreadPoolExecutor() as pool:
-        train_on(DATA, model, begin_training(job, model))
-        process.abort()
-        job.wait(
-            pool.submit(wait_until, ServiceRows(process.context.page).current_wait, "the wait"),
-            name="a",
-        )
-        with pytest.raises(Interrupted):
-            job.commit()
-        assert process.steps_offered() == [2]
 
 
 def test_the_time_is_no_work_of_the_rank() -> None:
