@@ -30,6 +30,7 @@ from resilient.core.loop.between_steps.call_sites import CallSite
 from resilient.core.loop.between_steps.stopping import Stopping
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.extension import CallExtensions, Objects
+from resilient.core.loop.files import ScriptFiles
 from resilient.core.loop.loaders import Loaders
 from resilient.core.loop.optimizer_hooks import OptimizerHooks
 from resilient.core.loop.steps import Steps
@@ -123,6 +124,9 @@ class TrainCall:
             self.epochs,
             handled=self.handled_names,
         )
+        self.files = ScriptFiles(context, generation_context, steps, self.epochs)
+        if context.node_directory and not self.is_dry_run:
+            self.extensions.add(self.files)
         self.place = CallPlace(
             device, generation_context.rank, generation_context.resume_point.step
         )

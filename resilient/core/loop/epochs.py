@@ -194,6 +194,12 @@ class Epochs(Replicated, StepHooks):
         return self._restored_loop > 1 or self.has_returned
 
     @property
+    def repeats_code(self) -> bool:
+        """Whether the restored state already includes the code that runs now."""
+        is_before_loop = self.are_restored and not self.is_in_epoch
+        return is_before_loop or self.repeated_step is not None
+
+    @property
     def place(self) -> tuple[bool, bool]:
         """A value that changes when the batches of the epoch, or the loop, come to their end."""
         return self.has_ended_pass, self.is_in_loop

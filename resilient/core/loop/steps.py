@@ -658,6 +658,10 @@ class Steps:
         """Return whether a call stands after `job.commit`, in a loop without a protected loader."""
         return not self.has_loaders and self.is_between_steps and self._follows_step(site)
 
+    def is_in_ended_step(self, site: CallSite) -> bool:
+        """Return whether a call stands in the body of a step that is counted already."""
+        return self._is_in_body or self.follows_commit(site)
+
     def _after_section(self) -> None:
         """Give the newest step its next version, and its checkpoint if it has one."""
         if self.is_between_steps or self.phase is StepPhase.BEFORE_BATCHES:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from resilient.core.devices import groups, nccl
 from resilient.core.devices.device import chain
+from resilient.core.files.tracker import AbsentFileError
 from resilient.core.imports import OWN_DIRECTORY, user_line
 from resilient.core.loop import votes
 from resilient.core.patches import around, patch
@@ -23,7 +24,7 @@ from resilient.core.protocol.model import BadBatch, ErrorInfo, Harm
 from resilient.core.state.moving import transfer
 from resilient.core.stderr import shortened
 from resilient.core.torch_private import gloo, waits
-from resilient.errors import CheckpointError
+from resilient.errors import CheckpointError, ConfigError
 
 MAX_TEXT_CHARS = 16_000
 """Longer tracebacks are shortened, because the size of a message to the agent is limited."""
@@ -45,7 +46,7 @@ def describe(
     batch: BadBatch | None = None,
 ) -> ErrorInfo:
     """Return the description of an error for the agent. `ErrorInfo` explains the arguments."""
-    kind = type(error)
+    kind = ConfigError if isinstance(error, AbsentFileError) else type(error)
     try:
         text = "".join(traceback.format_exception(error))
     except Exception:  # the method __str__ of the script's exception has failed

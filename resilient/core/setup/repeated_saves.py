@@ -15,12 +15,12 @@ from typing import Any, ClassVar
 import torch
 import torch.distributed as dist
 
+from resilient.core.files.operations import NATIVE
 from resilient.core.patches import around, patch
 from resilient.core.torch_private.process_groups import backend_of
 
 _SAVERS = (
-    ("torch", "save", "f"),
-    ("safetensors.torch", "serialize_file", "filename"),
+    *((native.module, native.name, native.keyword) for native in NATIVE if native.saves),
     ("torch.distributed.checkpoint", "save", "checkpoint_id"),
 )
 """The module and the name of each function, and the name of its argument for the path."""

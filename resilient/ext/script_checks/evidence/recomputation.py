@@ -110,7 +110,7 @@ class Evidence(CallExtension):
         )
         self._protected, self._point = context.protected, place.resume_point
         self._rank_state = self._protected.rank_state
-        self._changes = self._protected.changes
+        self._changes, self._files = self._protected.changes, call.files
         self._live = self._protected.live
         self._order = RecomputationPrecautions.of(self._point.precautions).recomputation
         # Until its conclusion.
@@ -260,6 +260,7 @@ class Evidence(CallExtension):
         elif self._point.step < running.first_step:
             self._end(replace(running, problem=_NO_CHECKPOINT))
         else:
+            self._files.verified_step = running.step
             self._keep_files()
 
     def _leave(self, finding: Recomputation | ConfigError) -> None:

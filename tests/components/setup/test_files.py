@@ -1,0 +1,348 @@
+"""Steps that run again find the script's files as they did the first time, or are refused."""
+
+import json
+import os
+import pickle
+import shutil
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import numpy
+import pytest
+import safetensors.torch
+import torch
+
+from resilient.core.files import journal
+from resilient.core.files.tracker import ROUTINE_STEPS, SET_UP, FileTracker
+from resilient.core.protocol.model import Version
+from resilient.errors import ConfigError
+
+
+class Rank:
+    """One rank and its node. Each call of `begin` stands for a new process."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._generation = directory, -1
+        self.step, self.is_repeating = 0, False
+
+    def begin(self, step: int = 0, set_up: Callable[[], object] = list, verified: int = 0) -> None:
+        if self._generation >= 0:
+            self.tracker.close()
+        self._generation += 1
+        self.tracker = FileTracker(
+            self, self._directory, generation=self._generation, rank=0, local_rank=0
+        )
+        self.step = SET_UP.step
+        self.tracker.begin_set_up(())
+        set_up()
+        self.step, self.tracker.verified_step = step, verified
+        self.tracker.begin_steps(Version(step), self.tracker.go_back(Version(step)))
+
+    def run(self, steps: range, body: Callable[[int], object]) -> list[int]:
+        """Return the steps that have asked for a checkpoint."""
+        wishes = []
+        for self.step in steps:
+            body(self.step)
+            wishes += [self.step] * (self.tracker.wanted_step == self.step + 1)
+        return wishes
+
+    def version(self) -> Version:
+        return Version(self.step)
+
+    def repeats_code(self) -> bool:
+        return self.is_repeating
+
+    def refuse(self, error: ConfigError) -> None:
+        raise error
+
+
+@pytest.fixture
+def rank(tmp_path, monkeypatch) -> Iterator[Rank]:
+    (tmp_path / "run").mkdir()
+    monkeypatch.chdir(tmp_path / "run")
+    (rank := Rank(tmp_path / "node")).begin()
+    yield rank
+    rank.tracker.close()
+
+
+@pytest.fixture
+def no_copies(monkeypatch):
+    monkeypatch.setattr(journal, "MAX_COPY_BYTES", 0)
+
+
+def in_thread(function: Callable[[], object]) -> None:
+    """Stand for another program."""
+    (thread := threading.Thread(target=function)).start()
+    thread.join()
+
+
+def save_atomically(number: int, path: str) -> None:
+    torch.save(number, f"{path}.tmp")
+    os.replace(f"{path}.tmp", path)
+
+
+FORMATS = {
+    "torch": (lambda number, path: torch.save(number, path), lambda path: torch.load(path)),
+    "mapped": (
+        lambda number, path: torch.save(torch.tensor(number), f=path),
+        lambda path: torch.load(f=path, mmap=True).item(),
+    ),
+    "renamed": (save_atomically, lambda path: torch.load(path)),
+    "safetensors": (
+        lambda number, path: safetensors.torch.save_file({"x": torch.tensor(number)}, path),
+        lambda path: safetensors.torch.load_file(path)["x"].item(),
+    ),
+    "numpy": (lambda number, path: numpy.save(path, number), lambda path: numpy.load(path)),
+    "pickle": (
+        lambda number, path: Path(path).write_bytes(pickle.dumps(number)),
+        lambda path: pickle.loads(Path(path).read_bytes()),
+    ),
+}
+
+
+def back_to_best(name: str, seen: list[int]) -> Callable[[int], None]:
+    save, load = FORMATS[name]
+
+    def body(step: int) -> None:
+        if step % 20 == 0:
+            save(step, "best.npy")
+        elif step % 20 == 10:
+            seen.append(load("best.npy"))
+
+    return body
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_a_repeated_step_reads_what_it_has_read_the_first_time(rank, name):
+    body = back_to_best(name, seen := [])
+    assert rank.run(range(45), body) == [10, 20, 30, 40]
+    for _ in range(2):  # the second fault comes before the file is written again
+        rank.begin(5)
+        rank.run(range(5, 15), body)
+    rank.run(range(15, 55), body)
+    assert seen == [0, 20, 0, 0, 20, 40]
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_a_file_without_a_copy_is_refused_until_it_is_written_again(rank, name, no_copies):
+    body = back_to_best(name, seen := [])
+    rank.run(range(25), body)
+    rank.begin(5)
+    with pytest.raises(ConfigError, match=r"best\.npy in step 10, but step 20 had already written"):
+        rank.run(range(5, 15), body)
+    rank.begin(15)
+    rank.run(range(15, 35), body)
+    assert seen == [0, 20]
+
+
+@pytest.mark.parametrize(("limit", "first"), [(1 << 20, 0), (0, 20)])
+def test_a_verification_keeps_the_files_of_its_steps(rank, monkeypatch, limit, first):
+    """It skips the save of step 20."""
+    monkeypatch.setattr(journal, "MAX_COPY_BYTES", limit)
+    rank.run(range(25), body := back_to_best("torch", seen := []))
+    rank.begin(5, verified=25)
+    rank.run(range(10, 40, 20), body)
+    rank.begin(25)
+    rank.run(range(30, 31), body)
+    assert seen == [0, first, 20, 20]
+
+
+def count(step: int) -> None:
+    path = Path("status.json")
+    number = json.loads(path.read_text()) if path.exists() else 0
+    assert number == step
+    path.write_text(json.dumps(number + 1))
+    assert json.loads(path.read_text()) == step + 1
+
+
+@pytest.mark.parametrize("restored", [0, 1, ROUTINE_STEPS + 7])
+def test_a_status_file_stays_right_without_a_checkpoint_in_each_step(rank, restored):
+    wishes = rank.run(range(ROUTINE_STEPS + 10), count)
+    assert wishes == [0, 1, ROUTINE_STEPS, ROUTINE_STEPS + 1]  # for the read and for the write
+    for _ in range(2):
+        rank.begin(restored)
+        rank.run(range(restored, restored + 5), count)
+
+
+def test_a_status_file_does_not_fill_the_disk(rank, tmp_path, monkeypatch):
+    monkeypatch.setattr(journal, "MAX_COPIES", 10)
+    monkeypatch.setattr(journal, "_MAX_OBSOLETE_LINES", 10)
+    rank.run(range(100), count)
+    assert len(os.listdir(tmp_path / "node/reads-0")) == 10
+    assert len((tmp_path / "node/0-0.jsonl").read_text().splitlines()) < 15
+    rank.begin(95)
+    rank.run(range(95, 105), count)
+
+
+def test_logs_and_temporary_files_need_no_checkpoint(rank):
+    def body(step: int) -> None:
+        with open("log.txt", "a") as log, open(os.devnull, "w") as nowhere:
+            print(Path("/proc/self/stat").read_text(), file=log)
+            print(step, file=nowhere)
+        with tempfile.TemporaryDirectory(dir=".") as directory:
+            torch.save(step, f"{directory}/weights.pt")
+            os.rename(f"{directory}/weights.pt", f"sample-{step}.pt")
+        with tempfile.NamedTemporaryFile(dir=".") as file:
+            torch.save(step, file.name)
+
+    assert rank.run(range(0, 30, 10), body) == []
+
+
+def test_the_files_of_other_programs_are_never_refused(rank):
+    def body(step: int) -> None:
+        try:
+            seen.append(Path("flag").read_text())
+        except FileNotFoundError:
+            return
+        os.remove("flag")
+
+    seen: list[str] = []
+    rank.run(range(3), body)
+    in_thread(lambda: Path("flag").write_text("first"))
+    rank.run(range(3, 5), body)
+    rank.begin(1)
+    rank.run(range(1, 2), body)
+    in_thread(lambda: Path("flag").write_text("second"))
+    rank.run(range(2, 5), body)
+    assert seen == ["first", "second"]
+
+
+def test_an_unknown_writer_gets_a_checkpoint_at_the_read_and_at_the_deletion(rank):
+    in_thread(lambda: Path("weights").write_bytes(bytes(8)))
+    assert rank.run(range(10, 11), lambda _: Path("weights").read_bytes()) == [10]
+    assert rank.run(range(20, 21), lambda _: os.remove("weights")) == [20]
+
+
+def rotate_files(step: int) -> Iterator[object]:
+    yield torch.save(step, f"{step}.pt")
+    yield step and os.remove(f"{step - 1}.pt")
+
+
+def rotate_directories(step: int) -> Iterator[object]:
+    yield os.makedirs(f"{step}/model")
+    yield Path(f"{step}/model/weights").write_text(str(step))
+    yield step and shutil.rmtree(str(step - 1))
+
+
+def move_directories(step: int, move: Callable[[str, str], object] = os.rename) -> Iterator[object]:
+    yield Path("unfinished").mkdir()
+    yield Path("unfinished/weights").write_text(str(step))
+    yield move("unfinished", str(step))
+
+
+def keep_previous(step: int) -> Iterator[object]:
+    yield step and Path("last").rename("previous")
+    yield Path("last").write_text(str(step))
+
+
+def link_newest(step: int) -> Iterator[object]:
+    with open(str(step), "x") as file:
+        yield file.write(str(step))
+    yield step and os.remove("newest")
+    yield os.symlink(str(step), "newest")
+
+
+HABITS = {
+    "files": rotate_files,
+    "directories": rotate_directories,
+    "renamed directories": move_directories,
+    "moved directories": lambda step: move_directories(step, shutil.move),
+    "previous": keep_previous,
+    "links": link_newest,
+}
+
+
+def content() -> dict[Path, bytes | None]:
+    return {path: path.read_bytes() if path.is_file() else None for path in Path().rglob("*")}
+
+
+@pytest.mark.parametrize("name", HABITS)
+@pytest.mark.parametrize("restored", [0, 1, 2])
+@pytest.mark.parametrize("num_operations", [1, 2, 3])
+def test_a_step_may_repeat_its_changes(rank, name, restored, num_operations, tmp_path):
+    """The fault comes in step 2, after some of its operations."""
+
+    def body(step: int) -> None:
+        list(HABITS[name](step))
+
+    rank.run(range(2), body)
+    rank.run(range(2, 3), lambda step: list(zip(range(num_operations), HABITS[name](step))))  # noqa: B905
+    rank.begin(restored)
+    rank.run(range(restored, 3), body)
+    found = content()
+    os.chdir(tempfile.mkdtemp(dir=tmp_path))
+    rank.run(range(3), body)
+    assert found == content()
+
+
+def test_other_mistakes_still_raise_their_errors(rank):
+    rank.run(range(1), lambda _: os.mkdir("old"))
+    rank.run(range(5, 6), lambda _: (os.mkdir("new"), Path("file").touch()))
+    rank.run(range(6, 7), lambda _: os.remove("file"))
+    rank.begin(5)
+    os.mkdir("new")
+    os.remove("file")
+    for function, path in (os.mkdir, "old"), (os.mkdir, "new"), (os.remove, "file"):
+        with pytest.raises((FileExistsError, FileNotFoundError)):
+            function(path)
+
+
+def test_the_code_before_the_batches_may_create_its_directory_again(rank):
+    os.mkdir("epoch-0")
+    rank.begin(5)
+    rank.is_repeating = True
+    os.mkdir("epoch-0")
+
+
+def test_a_file_of_a_later_step_seems_to_be_missing(rank):
+    rank.run(range(7, 8), lambda step: torch.save(step, "best.pt"))
+    rank.begin(5)
+    assert not os.path.exists("best.pt") and not Path("best.pt").is_file()
+    with pytest.raises(FileNotFoundError, match="step 7 had already written") as raised:
+        torch.load("best.pt")
+    assert isinstance(raised.value, ConfigError) and os.listdir() == ["best.pt"]
+
+
+@pytest.mark.parametrize(
+    "create", [lambda path: os.mkdir(path), os.makedirs, lambda path: Path(path).mkdir()]
+)
+def test_a_setup_may_create_its_directory_again_but_no_older_one(rank, create):
+    in_thread(lambda: os.mkdir("older"))
+
+    def set_up() -> None:
+        create("own")
+        with pytest.raises(FileExistsError):
+            create("own")
+        with pytest.raises(FileExistsError):
+            create("older")
+
+    for step in 0, 0, 5:
+        rank.begin(step, set_up)
+
+
+def test_a_new_node_learns_the_directories_of_the_setup(rank, tmp_path):
+    rank.begin(0, lambda: os.mkdir("own"))
+    directories = rank.tracker.directories_of_set_up()
+    rank.tracker.close()
+    rank.tracker = FileTracker(rank, tmp_path / "new", generation=2, rank=0, local_rank=0)
+    rank.tracker.begin_set_up(directories)
+    os.mkdir("own")
+
+
+def test_a_file_that_the_repeated_setup_has_replaced_is_refused(rank):
+    def set_up() -> None:
+        torch.save(-1, "best.pt")
+
+    for _ in range(2):
+        rank.begin(0, set_up)
+        assert torch.load("best.pt") == -1
+        rank.run(range(3, 4), lambda step: torch.save(step, "best.pt"))
+    rank.begin(5, set_up)
+    with pytest.raises(ConfigError, match="the repeated setup has written"):
+        torch.load("best.pt")
+
+
+def test_a_wrapped_function_can_be_sent_to_another_process(rank):
+    assert pickle.loads(pickle.dumps(torch.save)) is torch.save

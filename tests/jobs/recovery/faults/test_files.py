@@ -1,0 +1,38 @@
+"""The script's own files change no result, wherever a fault falls."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+SCRIPT = Path(__file__).with_name("files_script.py")
+
+
+def assert_same_result(run, reference):
+    assert run.code == 0 and not run.warnings, run.text()
+    found, expected = (torch.load(one.out / "result.pt", "cpu") for one in (run, reference))
+    torch.testing.assert_close(found.pop("net"), expected.pop("net"), rtol=0, atol=0)
+    assert found == expected
+
+
+@pytest.mark.any_device
+@pytest.mark.parametrize(
+    "loop", [(), pytest.param(("--commit",), marks=pytest.mark.slow)], ids=["loader", "commit"]
+)
+def test_faults_around_the_files_change_nothing(launch, unbroken, loop):
+    """Steps 39 and 79 load the best weights, and replace them. With code after `job.commit()`, the
+    job also repeats older steps, to verify each recovery."""
+    faults = "1:39:saved", "01:59:end", "0:80:end", "0:95:end"
+    arguments = *loop, "--die", *faults
+    run = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+    assert_same_result(run, unbroken(*loop, script=SCRIPT, num_ranks=2))
+    assert len(list(run.out.glob("died-*"))) == len(faults)
+
+
+@pytest.mark.slow
+def test_a_large_file_of_an_abandoned_step_is_refused(launch, tmp_path):
+    option = f"--checkpoint-dir={tmp_path / 'saved'}"
+    arguments = "--large", "--die", "1:39:saved"
+    run = launch(option, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+    assert run.code == 2 and f"the script reads {run.out}/run/" in run.stderr, run.text()
+    assert list((tmp_path / "saved").glob("step-*")), run.text()
