@@ -120,7 +120,7 @@ def test_a_killed_rank_is_replaced(tmp_path: Path, warm: WarmServer, unbroken: s
         spare, ranks = workers[4], workers[:4]
         agent.start(0, ranks)
         victim = ranks[2]
-        agent.wait(lambda: victim.page.read().step >= 5, "step 5")
+        agent.wait(lambda: lines(tmp_path, "waits"), "the step after the checkpoint of step 5")
         agent.kill(victim)
         agent.abort(0)
         survivors = [ranks[0], ranks[1], ranks[3]]
@@ -193,7 +193,7 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
         workers = agent.launch(TOY, 5, OUT=str(tmp_path), TOY=habits)
         ranks = workers[:4]
         agent.start(0, ranks)
-        agent.wait(lambda: all(rank.page.read().step >= 5 for rank in ranks), "step 5")
+        agent.wait(lambda: lines(tmp_path, "waits"), "the step after the checkpoint of step 5")
         agent.kill(ranks[3])
         agent.wait(lambda: lines(tmp_path, "swallowed"), "an error to be swallowed")
         agent.abort(0)
@@ -221,7 +221,7 @@ def test_a_second_fault_during_recovery(
         ranks = workers[:4]
         agent.start(0, ranks)
         # Without the victim's record of this step, the job would have to go further back.
-        agent.wait(lambda: all(rank.page.read().step >= 4 for rank in ranks), "step 4")
+        agent.wait(lambda: lines(tmp_path, "waits"), "the step after the checkpoint of step 4")
         agent.kill(ranks[1])
         agent.abort(0)
         survivors = [ranks[0], ranks[2], ranks[3]]

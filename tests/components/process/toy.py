@@ -146,6 +146,7 @@ def train(job: resilient.Job, model: nn.Module, optimizer: torch.optim.Optimizer
     if "raise-always" in TOY and job.step == 5 and job.rank == 1:
         raise ValueError("the toy's own")
     if f"wait:{job.generation}:{job.rank}:{job.step}" in TOY:  # for the test to kill or abort it
+        tell("waits", "now")
         wait_at_most(60, lambda: job._call.context.client.is_aborted(job.generation))
     optimizer.step()
     optimizer.zero_grad()
