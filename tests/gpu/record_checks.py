@@ -87,7 +87,8 @@ def a_record_restores_a_new_process() -> None:
 
 def many_values_need_one_transfer() -> None:
     plains = {str(n): torch.full((n % 3,), n, device="cuda").float() for n in range(1000)}
-    with mock.patch.object(torch.Tensor, "cpu", autospec=True, side_effect=torch.Tensor.cpu) as cpu:
+    cpu = mock.Mock(side_effect=torch.Tensor.cpu)
+    with mock.patch.object(torch.Tensor, "cpu", lambda tensor: cpu(tensor)):
         values = dump_fields(plains)
     assert cpu.call_count == 1
     assert all(torch.equal(load(values[key]), tensor) for key, tensor in plains.items())
@@ -96,7 +97,7 @@ def many_values_need_one_transfer() -> None:
 def a_write_that_the_host_does_not_see_is_restored_and_undone() -> None:
     rank, new, third = Rank(), Rank(num_steps=0), Rank(num_steps=0)
     table, constant = new.model.tables
-    first = constant.item()
+    first = rank.model.tables[1].item()  # the whole attribute returns, as on a CPU
     rank.model.tables[0].data[1].add_(7)
     rank.step(6)
     rank.model.tables[0].data[2].add_(9)  # this belongs to the next step
