@@ -469,6 +469,8 @@ class Steps:
         is_due = step + 1 >= self.votes.next_step or self.checkpoints.step == step
         if is_due or not self._is_on_cpu:
             self.votes.before_optimizer()
+        if self.checkpoints.step == step and not self._live.is_copied:
+            self.votes.settle()  # wrong gradients must not overwrite the only copy of a checkpoint
         for before_optimizer in self.hooks.before_optimizer:
             before_optimizer(optimizer)
 
