@@ -87,7 +87,7 @@ def settings_for(num_nodes: int, step_s: float, *, is_sharded: bool) -> Settings
     return Settings(
         config, (1,) * num_nodes, length=None, step_s=step_s, spread=0.0, late_collective=False,
         sloppy=False, checkpoint_steps=max(round(300 / step_s), 1), hang_timeout_s=20 * step_s,
-        group_timeout_s=0.0, memory_steps=4, renew_s=3.0, pauses_at_commit=True,
+        group_timeout_s=0.0, memory_steps=4, renew_s=3.0,
         parallel=Parallel(shard_data=True) if is_sharded else None,
     )  # fmt: skip
 

@@ -193,7 +193,8 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
         return resume_point
 
     monkeypatch.setattr(next_members, "newest_resume_point", older)
-    assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=calm(3, 3))) == "resume_point"
+    chosen = calm(3, 3, memory_steps=1)
+    assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=chosen)) == "memory checkpoints"
 
 
 @pytest.mark.slow

@@ -49,7 +49,10 @@ def test_a_stop_writes_the_memory_checkpoint_if_all_ranks_die() -> None:
 
 @pytest.mark.parametrize("reaction", ["returns", "raises", "ignores"])
 def test_the_notice_of_a_stop_ends_with_a_checkpoint(reaction: str) -> None:
-    told = trace(Outcome.DRAINED, InjectedFault("drain", 15.0), reaction=reaction)
+    every = int(reaction == "raises")  # after an error, only a memory checkpoint is left
+    told = trace(
+        Outcome.DRAINED, InjectedFault("drain", 15.0), reaction=reaction, memory_steps=every
+    )
     assert "s to return" in told and "is on disk" in told
 
 

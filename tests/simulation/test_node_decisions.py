@@ -53,11 +53,16 @@ class Case:
     faults: list[InjectedFault]
     config: Config = CONFIG
     restart_s: float = 1.0
+    memory_steps: int = 0
 
     def run(self) -> Result:
         config = replace(self.config, max_nodes=len(self.slots))
         chosen = dataclasses.replace(
-            SETTINGS, config=config, slots=self.slots, restart_s=(self.restart_s,)
+            SETTINGS,
+            config=config,
+            slots=self.slots,
+            restart_s=(self.restart_s,),
+            memory_steps=self.memory_steps,
         )
         return run(0, num_nodes=len(self.slots), faults=self.faults, chosen=chosen)
 
@@ -225,7 +230,7 @@ ONCE = [InjectedFault("once", 1.0), InjectedFault("crash", 20.0, arg=-9)]
 
 
 def test_ranks_that_cannot_train_twice_get_new_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    case = Case((2,), ONCE)
+    case = Case((2,), ONCE, memory_steps=4)
     trace = case.trace()
     assert trace.count("cannot be called twice") == 1 and "continues in a new process" in trace
     monkeypatch.setattr(node_reports, "_note_reentry_error", lambda state, error: (state, []))

@@ -435,7 +435,8 @@ def test_nor_is_it_one_for_the_leader_that_saw_it_come_back() -> None:
     job.joined("n1", "w1@n1/0:ready:g0:s41:live41")
     job.stepped("w0", 41)
     job.exited("w0")  # the only one that holds anything
-    assert job.core.outcome is Outcome.UNRECOVERABLE
+    assert not job.core.unranked[Worker("n1", 1)].state_copies
+    assert job.core.plan.resume_point.step < 41
 
 
 @pytest.mark.parametrize(
