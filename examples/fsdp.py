@@ -3,8 +3,8 @@
     resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=30 examples/fsdp.py
 
 The script is the same as with DDP, except for `fully_shard`. If a rank is killed, its shards come
-from the memory of its node. With `--commits all`, this usually repeats no step on CPUs. Otherwise
-the job repeats the steps since the newest copy there.
+from the memory of its node, and the job repeats the steps since the newest checkpoint there. With
+`--commits all`, each step gets such a checkpoint.
 """
 
 import torch

@@ -137,7 +137,7 @@ OWN_PARAMETERS = "each rank has parameters of its own"
 
 @row("rank=1,step=0", differs_on_fewer=OWN_PARAMETERS)
 def frozen_module_outside_ddp(job):
-    """Nothing makes this module equal on all ranks. The kill comes before the first commit."""
+    """Nothing makes this module equal on all ranks. The kill comes before the first step."""
     torch.manual_seed(100 + job.rank)
     model, teacher = DDP(net()), net().requires_grad_(False)
 

@@ -101,7 +101,7 @@ def test_a_job_outlasts_an_outage(launch, launcher, faults):
 
 
 def test_the_only_copy_outlasts_the_preambles_of_new_processes(launch, launcher):
-    faults = ["step 5", "preamble", "preamble"]
+    faults = ["step 4", "preamble", "preamble"]  # the tensors have the checkpoint of this step
     script = launcher.script(SCRIPT.replace("FAULTS", repr(faults)))
     run = launch(*ONLY_IN_PROCESSES, script=script, num_ranks=1).wait()
     assert run.code == 0 and line_of_plain_torch(num_ranks=1) in run.stdout, run.text()
@@ -112,11 +112,11 @@ def test_the_only_copy_outlasts_the_preambles_of_new_processes(launch, launcher)
 @pytest.mark.slow
 @pytest.mark.parametrize(("line", "code"), [("raise TimeoutError", 74), ("raise SystemExit(3)", 1)])
 def test_a_step_is_saved_if_no_new_process_starts(launch, launcher, tmp_path, line, code):
-    text = SCRIPT.replace("FAULTS", "['step 5']")
+    text = SCRIPT.replace("FAULTS", "['step 4']")
     broken = text.replace('read("preamble")', f'if (HERE / "fault-0").exists(): {line}')
     options = (*ONLY_IN_PROCESSES, f"--checkpoint-dir={tmp_path / 'saved'}", "--outage-timeout=3")
     run = launch(*options, script=launcher.script(broken), num_ranks=2).wait()
-    assert run.code == code and "start continues from step 5" in run.stderr, run.text()
+    assert run.code == code and "start continues from step 4" in run.stderr, run.text()
     assert "another rank has failed" not in run.stderr, run.text()
     run = launch(*options, script=launcher.script(text), num_ranks=2).wait()
     assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()

@@ -82,10 +82,10 @@ def main(job, args: argparse.Namespace) -> None:
         for step in range(job.step, NUM_STEPS):
             make_step(model, optimizer, stats, step, next(counter), args.effect)
             stats.clock = time.time() if args.clock else 0.0
-            if step == 12 and job.rank == 0:
+            if step == 10 and job.rank == 0:
                 torch.save(stats.total, args.out / "total.pt")
                 stats.total = torch.load(args.out / "total.pt") if args.reloads else stats.total
-            if (job.generation, step) == (args.wait_in, 13):
+            if (job.generation, step) == (args.wait_in, 11):
                 (args.out / "waits").touch()
                 while True:  # until the abort
                     job.stop_requested()
@@ -113,5 +113,5 @@ if __name__ == "__main__":
     parser.add_argument("--clock", action="store_true")
     parser.add_argument("--outside", action="store_true")
     parser.add_argument("--reloads", action="store_true")
-    parser.add_argument("--wait-in", type=int, help="this generation stands still in step 13")
+    parser.add_argument("--wait-in", type=int, help="this generation stands still in step 11")
     main(parser.parse_args())

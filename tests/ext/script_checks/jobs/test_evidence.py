@@ -48,30 +48,30 @@ def files_of(directory: Path) -> dict[Path, bytes]:
 
 
 def test_a_harmless_value_costs_only_repeated_steps_even_with_a_further_fault(launcher):
-    run = run_job(launcher, f"{KILL} --inject=kill:rank=0,step=13,generation=2 --max-restarts=0")
+    run = run_job(launcher, f"{KILL} --inject=kill:rank=0,step=10,generation=2 --max-restarts=0")
     assert_right(run)
-    assert resumed_steps(run) == [0, 14, 12, 12], run.text()
+    assert resumed_steps(run) == [0, 12, 8, 8], run.text()
     assert "to find out" in run.stderr
 
 
 def test_a_harmful_value_ends_each_start_until_it_is_handled(launcher, tmp_path):
     options = f"--checkpoint-dir={tmp_path / 'saved'}"
     run = run_job(launcher, f"{options} {KILL}", "--effect=weights")
-    assert_refused(run, "the parameters", "checkpoint of step 14")
-    assert resumed_steps(run) == [0, 14, 12, 12] and steps_in(tmp_path / "saved") == [14]
+    assert_refused(run, "the parameters", "checkpoint of step 12")
+    assert resumed_steps(run) == [0, 12, 8, 8] and steps_in(tmp_path / "saved") == [12]
     good = files_of(tmp_path / "saved")
 
     again = run_job(launcher, options, "--effect=weights")
-    assert_refused(again, "checkpoint of step 14")
-    assert resumed_steps(again) == [14] and files_of(tmp_path / "saved") == good
+    assert_refused(again, "checkpoint of step 12")
+    assert resumed_steps(again) == [12] and files_of(tmp_path / "saved") == good
 
     copied = shutil.copytree(tmp_path / "saved", tmp_path / "copied")
     corrected = run_job(launcher, f"--checkpoint-dir={copied}", "--effect=none")
-    assert corrected.code == 0 and resumed_steps(corrected) == [14], corrected.text()
+    assert corrected.code == 0 and resumed_steps(corrected) == [12], corrected.text()
     assert re.search("arguments .*changed", corrected.warnings[0])
 
     handled = run_job(launcher, options, "--effect=weights", HANDLED="helper")
-    assert handled.code == 0 and resumed_steps(handled) == [14], handled.text()
+    assert handled.code == 0 and resumed_steps(handled) == [12], handled.text()
     assert not handled.warnings and not list((tmp_path / "saved").glob(".suspicions-*"))
 
 
@@ -81,12 +81,12 @@ def test_a_clock_is_no_difference_and_does_not_hide_that_of_a_metric(launcher, a
     run = run_job(launcher, f"{KILL} --inject=kill:rank=0,step=22", f"--clock {arguments}")
     assert_right(run)
     runs = [plan.resume_point.precautions.replayed_step for plan in run.plans()]
-    assert [step for step in runs if step is not None] == [14, 14, 14, 22], (
+    assert [step for step in runs if step is not None] == [12, 12, 12, 20], (
         "the job remembers the clock"
     )
     run = run_job(launcher, KILL, f"--clock --effect=metric {arguments}")
     assert_refused(run, "result for stats.total.")
-    assert torch.load(run.out / "total.pt") == sum(range(13)), "a repeated step has replaced it"
+    assert torch.load(run.out / "total.pt") == sum(range(11)), "a repeated step has replaced it"
 
 
 @pytest.mark.slow
@@ -127,7 +127,7 @@ def test_a_suspicion_at_the_first_batch_still_counts_for_its_recovery(launcher):
         num_ranks=2,
     )
     assert_refused(run := job.wait())
-    assert resumed_steps(run) == [0, 14, 14, 12, 12]
+    assert resumed_steps(run) == [0, 12, 12, 8, 8]
 
 
 @pytest.mark.slow
@@ -138,7 +138,7 @@ def test_a_suspicion_outlasts_its_process(launcher):
 @pytest.mark.slow
 def test_a_value_that_the_survivors_keep_does_not_look_like_noise(launcher):
     assert_refused(run := run_job(launcher, KILL, "--effect=weights --outside"))
-    assert resumed_steps(run) == [0, 14, 12, 12, 12]
+    assert resumed_steps(run) == [0, 12, 8, 8, 8]
 
 
 @pytest.mark.slow
@@ -200,13 +200,13 @@ def test_steps_that_are_not_deterministic_get_one_warning(launcher, tmp_path, ha
     assert run.code == 0 and not run.missed, run.text()
     (warning,) = run.warnings
     assert "not deterministic" in warning and "helper.count" in warning
-    assert resumed_steps(run) == [0, 14, 12, 12, 12, *[14] * has_disk, 22]
+    assert resumed_steps(run) == [0, 12, 8, 8, 8, *[12] * has_disk, 20]
 
 
 @pytest.mark.slow
 def test_another_number_of_ranks_allows_no_comparison(launcher):
     run = run_job(launcher, f"{KILL} --replace=no")
-    assert run.code == 0 and resumed_steps(run) == [0, 14], run.text()
+    assert run.code == 0 and resumed_steps(run) == [0, 12], run.text()
     (warning,) = run.warnings
     assert "number of ranks" in warning
 
@@ -231,5 +231,5 @@ def test_the_repeated_steps_outlast_the_node_of_the_leader(launcher, etcd, tmp_p
     wait_until((out / "waits").exists, "the ranks repeat steps", nodes.seen)
     nodes.kill(leader)
     others = nodes.agents[1], nodes.start()
-    assert_refused(Run.of_agents(others, out), "checkpoint of step 14")
-    assert steps_in(saved) == [14]
+    assert_refused(Run.of_agents(others, out), "checkpoint of step 12")
+    assert steps_in(saved) == [12]

@@ -25,7 +25,7 @@ def run_killed(launcher: Launcher, place: str, num_ranks: int = 2) -> Run:
 
 
 @pytest.mark.parametrize(
-    ("place", "steps"), [("attributes", [0, 14]), slow("harmless", [0, 14, 12])]
+    ("place", "steps"), [("attributes", [0, 12]), slow("harmless", [0, 12, 8])]
 )
 def test_the_result_is_that_of_plain_torch_without_a_warning(launcher, place, steps):
     run = run_killed(launcher, place)

@@ -231,7 +231,7 @@ LATE = {
 
 @pytest.mark.parametrize("name", ["error", slow("crash"), slow("hang")])
 def test_a_bug_after_the_optimizer_ends_the_job(launch: Launcher, name: str) -> None:
-    """Rank 1 fails only when rank 0 has committed the step, and has begun the next one."""
+    """Rank 1 fails only when rank 0 has ended the step, and has begun the next one."""
     code, options = LATE[name]
     text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", "open(f'{job.step}', 'a')")
     fail = (

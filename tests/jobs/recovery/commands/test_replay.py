@@ -23,7 +23,6 @@ def test_a_real_job_is_decided_the_same_and_by_a_broken_core_otherwise(
     resume_too_early(monkeypatch)
     assert main([path]) == 1
     out = capsys.readouterr().out
-    # Survivors that are one step ahead are the rule, too: which step it was is the job's affair.
     steps = re.search(
         r"differs in effects\[0\]\.plan\.resume_point\.step: (\d+) then, (\d+) today", out
     )

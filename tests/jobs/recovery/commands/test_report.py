@@ -78,7 +78,7 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
                 "--standalone",
                 "--nproc-per-node=2",
             ),
-            *(f"--log-dir={tmp_path / 'logs'}", "--inject=kill:rank=1,step=5"),
+            *(f"--log-dir={tmp_path / 'logs'}", "--inject=kill:rank=1,step=4"),
             *(str(script), "20", "0.01"),
         ],
         env=environment(),
@@ -96,15 +96,15 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     (incident,) = value["incidents"]
     (recovery,) = incident["standstills"]
     (cause,) = recovery["causes"]
-    assert (cause["kind"], cause["rank"], cause["status"], cause["step"]) == ("died", 1, -9, 5)
-    assert (recovery["step"], recovery["resume_step"]) == (5, 5)
+    assert (cause["kind"], cause["rank"], cause["status"], cause["step"]) == ("died", 1, -9, 4)
+    assert (recovery["step"], recovery["resume_step"]) == (4, 4)  # it has a checkpoint
     phases = recovery["phases_s"]
     assert phases and all(span is not None and span >= 0 for span in phases.values()), phases
     assert sum(phases.values()) == pytest.approx(recovery["total_s"], abs=1e-6)
     assert 0 < recovery["total_s"] < command_s and recovery["total_s"] * counted_share < 30
     assert 0 < value["effective_training_time_ratio"] < 1
     report = look("report", str(tmp_path / "logs"))
-    assert causes_in(report) == ["5: rank 1 died (SIGKILL)"]
+    assert causes_in(report) == ["4: rank 1 died (SIGKILL)"]
     text, _, path = report.partition("\njournal: ")
     assert re.sub("health: .*\n", "", text) in stderr, "the end of a run prints the same"
     (took,) = re.findall(r"recovered in (.*)", stderr)

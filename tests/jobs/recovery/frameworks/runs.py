@@ -107,7 +107,7 @@ def stopped_and_started_again(
 
 
 def wait_all_reach(job: Launch, step: int) -> None:
-    """Wait until both ranks of a job train, and have committed this number of steps."""
+    """Wait until both ranks of a job train, and have made this number of steps."""
 
     def have_reached() -> bool:
         seen = job.process.ask_status()

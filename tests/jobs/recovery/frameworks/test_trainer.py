@@ -53,8 +53,8 @@ def test_a_fault_between_two_epochs_keeps_what_the_next_one_begins_with(launch, 
 
 
 @pytest.mark.cpu_only
-def test_a_step_that_one_rank_has_committed_is_repeated_with_its_log(launch):
-    """Rank 0 commits the step alone, and waits for rank 1 in its log."""
+def test_a_step_that_one_rank_has_ended_is_repeated_with_its_log(launch):
+    """Rank 0 ends the step alone, and waits for rank 1 in its log."""
     faults = ["--inject=kill:rank=1,step=3,at=after-step"]
     run = finish(launch, "trainer", options(logging_steps=1, max_steps=6), faults=faults)
     assert run.generations == 2 and final_state(run.out)["steps"] == 6, run.text()

@@ -131,9 +131,9 @@ def test_faults_change_no_bit_of_pretrain(launcher, references, tmp_path, argume
 def test_its_checkpoint_serves_if_no_memory_has_the_state(launcher, etcd, references):
     """The script has no --load, so plain Megatron would begin again."""
     case = pretrain(f"--bf16 {TENSOR} {SAVES}")
-    run = case.lose_node(launcher, etcd, "--inject=raise:step=7", 5, "--no-copies")
+    run = case.lose_node(launcher, etcd, "--inject=raise:step=8", 5, "--no-copies")
     case.assert_as_plain(references, run)
-    assert "own checkpoint of step 3" in run.stderr and first_steps(run) == [0, 0, 7], run.text()
+    assert "own checkpoint of step 3" in run.stderr and first_steps(run) == [0, 0, 8], run.text()
 
 
 @pytest.mark.nightly

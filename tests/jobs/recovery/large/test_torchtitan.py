@@ -162,8 +162,8 @@ def test_each_layout_survives_a_kill_a_stop_and_a_lost_node(
 ):
     case = titan(*LAYOUTS[layout])
     options = f"--checkpoint-dir={tmp_path / 'disk'} --memory-checkpoint-every=1"
-    # With HSDP, a replica has the shard of the dead rank, so the job needs no copy.
-    kill = "--inject=kill:rank=1,step=3" + " --memory-checkpoint-every=0" * (layout == "hsdp")
+    # With HSDP, the tensors of a replica have the shard directly after a checkpoint.
+    kill = "--inject=kill:rank=1,step=2" + " --memory-checkpoint-every=0" * (layout == "hsdp")
     first = case.run(launcher, f"{options} {kill}", "--stop-after=3")
     assert (first.code, first.generations) == (75, 2) and first_steps(first)[1] > 0, first.text()
     assert num_processes(first).count(2) == 1, first.text()
@@ -177,9 +177,9 @@ def test_each_layout_survives_a_kill_a_stop_and_a_lost_node(
 @pytest.mark.nightly
 def test_its_checkpoint_serves_if_no_memory_has_the_state(launcher, etcd, references):
     case = titan(FSDP)
-    run = case.lose_node(launcher, etcd, "--inject=raise:step=7", 5, "--no-copies")
+    run = case.lose_node(launcher, etcd, "--inject=raise:step=8", 5, "--no-copies")
     case.assert_as_plain(references, run)
-    assert "own checkpoint of step 3" in run.stderr and first_steps(run) == [0, 0, 7], run.text()
+    assert "own checkpoint of step 3" in run.stderr and first_steps(run) == [0, 0, 8], run.text()
 
 
 @pytest.mark.nightly
@@ -273,11 +273,11 @@ def test_a_nan_is_undone_and_a_stream_keeps_its_position(launcher, references):
 @pytest.mark.nightly
 @pytest.mark.parametrize("layout", REPLICATED)
 def test_hsdp_goes_on_without_a_replica(launcher, references, layout):
-    """The replicas have the state, so the job needs no copy, and repeats no step."""
+    """Directly after a checkpoint, the replicas have its state, so the job needs no copy."""
     arguments, num_ranks, num_left = REPLICATED[layout]
     case = titan(f"--averages {arguments}", num_ranks)
-    run = case.run(launcher, "--replace=no --memory-checkpoint-every=0 --inject=kill:rank=1,step=5")
-    assert (run.code, run.world_size, first_steps(run)) == (0, num_left, [0, 5]), run.text()
+    run = case.run(launcher, "--replace=no --memory-checkpoint-every=0 --inject=kill:rank=1,step=4")
+    assert (run.code, run.world_size, first_steps(run)) == (0, num_left, [0, 4]), run.text()
     assert len(list(run.out.glob("notes-*"))) == num_ranks, run.text()
     for tag in LOSS, "grad_norm":
         assert_same_log(run, logged_losses(case.plain(references), tag), 1e-4, tag)
@@ -286,8 +286,8 @@ def test_hsdp_goes_on_without_a_replica(launcher, references, layout):
 @pytest.mark.nightly
 def test_hsdp_goes_on_without_the_replica_of_a_lost_node(launcher, etcd, references):
     case = titan("--experts --tensor=2 --expert=2 --replicate=2 --shard=1", 4)
-    run = case.lose_node(launcher, etcd, "--nnodes=1:2 --memory-checkpoint-every=0", 5)
-    assert (run.code, run.world_size, first_steps(run)[-1]) == (0, 2, 5), run.text()
+    run = case.lose_node(launcher, etcd, "--nnodes=1:2 --memory-checkpoint-every=0", 4)
+    assert (run.code, run.world_size, first_steps(run)[-1]) == (0, 2, 4), run.text()
     assert_same_log(run, logged_losses(case.plain(references)), 1e-4)
 
 
