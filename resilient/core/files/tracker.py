@@ -358,8 +358,8 @@ class FileTracker:
             if exists and not (is_temporary or self._is_temporary(path)):
                 self._want_checkpoint(path, is_routine=_is_small_text(path))
         self._earlier.pop(path, None)
-        created = None if exists else version
-        self._journal.add(Change(path, kind, version, created, moved and moved.abandoned))
+        created, abandoned = None if exists else version, moved.abandoned if moved else None
+        self._journal.add(Change(path, kind, version, created, abandoned))
 
     # ------------------------------------------------------------ both
 
@@ -406,9 +406,8 @@ def _patch_renames() -> None:
     def wrap(below: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(below)
         def rename(src: Any, dst: Any, **descriptors: Any) -> None:
-            tracker = operations.listener
-            is_known = isinstance(tracker, FileTracker) and not descriptors
-            if not (is_known and notify(tracker.has_renamed, src, dst)):
+            tracker = None if descriptors else operations.listener
+            if not (isinstance(tracker, FileTracker) and notify(tracker.has_renamed, src, dst)):
                 below(src, dst, **descriptors)
 
         return rename
