@@ -1331,7 +1331,7 @@ def test_the_last_checkpoint_never_has_weights_that_were_loaded_after_the_last_s
     run = Run(protected, BUILDS["AdamW"]).train(3)
     last = {f"model.{name}": its.detach().clone() for name, its in run.model.named_parameters()}
     if is_kept:
-        protected.result.keep(is_committed=True)
+        protected.result.keep(has_checkpoint=True)
     for param in run.model.parameters():
         param.data.fill_(7.0)
     protected.result.end_function()

@@ -64,7 +64,7 @@ _DURABLE_STEP, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _INTERV
     NUM_WORDS + index for index in range(7)
 )
 _WRITE_NS = _INTERVAL + len(CopyInterval._fields)
-_SCHEDULE_NOTE = _WRITE_NS + 1
+_COPIED_STEP, _SCHEDULE_NOTE = _WRITE_NS + 1, _WRITE_NS + 2
 _ARRAYS = _SCHEDULE_NOTE + 3
 _SUBMITTED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _NUM_CLEARS, _MARKS = (
     _ARRAYS + index * MAX_SLOTS for index in range(8)
@@ -433,6 +433,14 @@ class NodeMemory(RegionFiles):
         """Return the size of the checkpoint in each submitted slot that has all of its shares."""
         sizes = ((slot, self._words[_SUBMITTED + slot]) for slot in self.ledger.slots())
         return {slot: size for slot, size in sizes if size and self._has_shares(slot)}
+
+    @property
+    def copied_step(self) -> int:
+        """The step of the newest memory checkpoint that has begun, or 0. It may be incomplete."""
+        return self._words[_COPIED_STEP]
+
+    def set_copied_step(self, step: int) -> None:
+        self._words[_COPIED_STEP] = step
 
     @property
     def durable_step(self) -> int:

@@ -77,6 +77,8 @@ class LooseImages:
         memory, records = self._memory, self.records()
         of_checkpoints = {image.label.version for image in memory.checkpoints()}
         versions = [image.label.version for image in records]
+        # A large copy takes long, and the ranks may read their state after each step meanwhile.
+        of_checkpoints.update(one for one in versions if 0 < one.step == memory.copied_step)
         retained = retain_records(versions, of_checkpoints, *memory.ledger.read())
         by_place: dict[tuple[Version, int, int], list[Image]] = {}
         for image in records:

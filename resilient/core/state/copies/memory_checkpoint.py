@@ -400,6 +400,7 @@ class MemoryCheckpoints:
         if begins:
             self.copier.discard(role.own, but=step)
             self._round = _Round(step)
+            self.memory.set_copied_step(step)
             for shard, task in role.all_tasks.items():
                 slots = proposed_slots(self.memory, task) if task.num_shares > 1 else set()
                 if slots and (free := slots - self._kept_slots(task)):

@@ -108,6 +108,15 @@ def test_each_version_keeps_its_record_until_the_job_abandons_it(memory):
     assert store(9, 0, 1) == log.find(Version(9)) and not log.stored(9)
 
 
+def test_a_copy_in_progress_keeps_its_records(memory):
+    store = LooseImages(memory)
+    store.keep_record(label(1), 0, 0, b"is being copied")
+    memory.set_copied_step(1)
+    for step in range(2, 20):
+        store.keep_record(label(step), 0, 0, b"has no copy")
+    assert store.records_of(1) == [b"is being copied"] and not store.records_of(2)
+
+
 def test_a_record_that_is_freed_while_it_is_read_is_absent(memory):
     store = LooseImages(memory)
     store.keep_record(label(0), 0, 0, b"the oldest")
