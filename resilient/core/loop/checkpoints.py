@@ -155,7 +155,8 @@ class Checkpoints:
         # The flags of the devices are read a step later. A single rank asks after its step.
         num_ahead = 1 + self._votes.are_on_device if self._place.has_peers else 0
         is_before_end = self.forecast.is_before_end(self._context.step + num_ahead)
-        return bool(is_before_end or self._says() or any(wish() for wish in self.wishes))
+        may_stop = self._says() or self._context.client.has_stop_notice
+        return bool(is_before_end or may_stop or any(wish() for wish in self.wishes))
 
     def propose_vote(self) -> int:
         """Return the step in which this rank wants to vote next."""

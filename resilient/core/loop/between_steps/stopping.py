@@ -104,11 +104,10 @@ class _StopPoll:
     """
 
     def __init__(self, context: ProcessContext, steps: Steps) -> None:
-        client, self._steps = context.client, steps
-        self._client, self._step, self._answered_step = client, steps.step, steps.step
+        self._client, self._steps = context.client, steps
+        self._step = self._answered_step = steps.step
         self._num_usual = 0  # questions in a row that came one step after a no
         self._client.ask_for_stop_notice(always=True)
-        steps.checkpoints.wishes.append(lambda: client.has_stop_notice)
 
     def ask_all(self) -> bool:
         """Return whether any rank has a notice. Collective."""
