@@ -203,7 +203,7 @@ def fault(job: resilient.Job, where: str) -> None:
         marker = marker_of(word)
         if marker.exists() and "ALWAYS" not in os.environ:
             continue
-        marker.touch()
+        marker.open("a").close()  # a recovery hides other new files
         if kind in MISTAKES:
             MISTAKES[kind](job._call.context.protected)
             return

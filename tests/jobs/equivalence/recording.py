@@ -39,7 +39,7 @@ class _Recording:
         for kind in ("kill", "raise"):
             fault = f"{kind}:rank={self._job.rank},{place}"
             if fault in self._faults and not (self._out / fault).exists():
-                (self._out / fault).touch()
+                (self._out / fault).open("a").close()  # a recovery hides other new files
                 if kind == "raise":
                     raise RuntimeError(f"the test has asked for {fault}")
                 os.kill(os.getpid(), signal.SIGKILL)

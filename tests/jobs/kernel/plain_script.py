@@ -44,7 +44,7 @@ def fail_if_due(step, out):
     if "IS_DOOMED" not in os.environ:
         return
     if step == KILL_STEP and not (out / "killed").exists():
-        (out / "killed").touch()
+        (out / "killed").open("a").close()  # a recovery hides other new files
         os.kill(os.getpid(), signal.SIGKILL)
     if step == LOSS_STEP:
         (out / "doomed").touch()

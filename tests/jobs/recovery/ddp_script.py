@@ -108,7 +108,7 @@ def count(loader, device: torch.device) -> int:
 def die_once(rank: int, place: object) -> None:
     marker = ARGS.out / f"died-{rank}@{place}"
     if f"{rank}@{place}" in ARGS.die and not marker.exists():
-        marker.touch()
+        marker.open("a").close()  # a recovery hides other new files
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -171,7 +171,7 @@ def main(job: resilient.Job) -> None:
     used.close()
     marker = ARGS.out / "late-kill-done"
     if job.rank == ARGS.late_kill_rank and not marker.exists():
-        marker.touch()
+        marker.open("a").close()  # a recovery hides other new files
         wait_at_gate(lambda: list(ARGS.out.glob("returned-0-*")))
         os.kill(os.getpid(), 9)
     state = {"net": net.state_dict(), "optimizer": optimizer.state_dict(), "rank": job.rank}

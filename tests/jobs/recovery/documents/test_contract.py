@@ -27,7 +27,7 @@ class Stream:
 def reached(job, place):
     marker = pathlib.Path(sys.argv[1], place)
     if job.rank == 1 and place in sys.argv and not marker.exists():
-        marker.touch()
+        marker.open("a").close()  # a recovery hides other new files
         time.sleep(1e6) if "stop" in sys.argv else os.kill(os.getpid(), signal.SIGKILL)
 
 @resilient.train(parallel=resilient.Parallel() if "mesh" in sys.argv else None)
@@ -126,7 +126,7 @@ from resilient.core.state.training.disk import DiskSaver
 def die_once(*_):
     DiskSaver.persist_last = persist_last
     if not os.path.exists(marker := os.path.join(sys.argv[1], "died")):
-        open(marker, "w").close()
+        open(marker, "a").close()  # a recovery hides other new files
         os.kill(os.getpid(), 9)
     persist_last(*_)
 

@@ -75,7 +75,8 @@ class Moments:
             marker = ARGS.out / f"struck-{fault}"
             if marker.exists():
                 continue
-            marker.write_text(str(self.job.generation))
+            with marker.open("a") as file:  # a recovery hides other new files
+                file.write(str(self.job.generation))
             if kind == "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
             if kind == "stop":

@@ -79,7 +79,7 @@ def generate_after_swap(client: VLLMClient, *args: object, **kwargs: object) -> 
 
     mark = ARGS.out / f"happened-swap@{ARGS.swap}"
     if (ARGS.out / "step").read_text() == ARGS.swap and not mark.exists():
-        mark.touch()
+        mark.open("a").close()  # a recovery hides other new files
         os.kill(old := servers()[-1], signal.SIGKILL)
         wait_until(listens, "a new server listens")
     return GENERATE(client, *args, **kwargs)

@@ -45,7 +45,7 @@ class CopyingAdam(torch.optim.AdamW):
 def fail_once(place: str) -> None:
     is_due = place in args.die_in + args.raise_in and torch.distributed.get_rank() == 0
     if is_due and not (args.out / place).exists():
-        (args.out / place).touch()
+        (args.out / place).open("a").close()  # a recovery hides other new files
         if place in args.raise_in:
             raise RuntimeError(f"a fault in {place}")
         os.kill(os.getpid(), signal.SIGKILL)

@@ -21,7 +21,7 @@ args = parser.parse_args()
 def wait_without_nccl(sign: Path) -> None:
     """Stand in for a kernel that no abort ends. This happens once."""
     if torch.distributed.get_rank() == 0:
-        sign.touch()
+        sign.open("a").close()  # a recovery hides other new files
         while True:
             signal.pause()
     wait_at_gate(sign.exists)

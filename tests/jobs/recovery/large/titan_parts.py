@@ -95,7 +95,7 @@ class DeafDispatcher(AllToAllTokenDispatcher):
         self._num_calls -= 1
         if self._sign and not self._num_calls and not os.path.exists(f"{self._sign}-over"):
             if torch.distributed.get_rank() == 0:
-                open(self._sign, "w").close()
+                open(self._sign, "a").close()  # a recovery hides other new files
                 while True:
                     signal.pause()
             while not os.path.exists(self._sign):

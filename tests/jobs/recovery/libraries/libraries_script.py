@@ -60,7 +60,7 @@ def die_before_the_batches(job: Any, data: Any, out: Path) -> None:
     """Kill rank 1 when rank 0 waits in the barrier of mosaicml-streaming."""
     if job.rank:
         wait_at_gate(lambda: data._shared_barrier.num_enter)
-        (out / "died").touch()
+        (out / "died").open("a").close()  # a recovery hides other new files
         os.kill(os.getpid(), signal.SIGKILL)
 
 

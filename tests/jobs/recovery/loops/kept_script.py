@@ -77,7 +77,7 @@ def main(job: resilient.Job) -> None:
                 job.stop()
         dist.barrier()
         if ARGS.die and job.rank == 1 and not (ARGS.out / "died").exists():
-            (ARGS.out / "died").touch()
+            (ARGS.out / "died").open("a").close()  # a recovery hides other new files
             os.kill(os.getpid(), signal.SIGKILL)
         stats.total += loss.item()
     params = [param.to_local() if ARGS.fsdp else param for param in model.parameters()]

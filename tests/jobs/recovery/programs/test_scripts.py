@@ -21,7 +21,7 @@ for step in range(3):
     optimizer.step()
     torch.distributed.barrier()
     if os.environ["RANK"] == "1" and not os.path.exists("killed"):
-        open("killed", "w").close()
+        open("killed", "a").close()  # a recovery hides other new files
         os.kill(os.getpid(), 9)
 print(f"{__name__} {sys.argv[1:]}\\n", end="")
 torch.distributed.destroy_process_group()

@@ -70,7 +70,7 @@ def fault(job: resilient.Job, at: str) -> None:
         marker = ARGS.out / f"struck-{job.rank}-{number}"
         is_now = (where, int(step)) == (at, job.step) and rank in ("all", str(job.rank))
         if is_now and not marker.exists():
-            marker.touch()
+            marker.open("a").close()  # a recovery hides other new files
             strike(job, kind, at)
 
 

@@ -97,7 +97,7 @@ def main(job: resilient.Job) -> None:
                 optimizer.zero_grad()
         marker = ARGS.out / f"died-{epoch}"
         if f"{job.rank}@{epoch}" in ARGS.die and not marker.exists():
-            marker.touch()
+            marker.open("a").close()  # a recovery hides other new files
             os.kill(os.getpid(), signal.SIGKILL)
         accuracies.append(evaluate(accelerator, model, test_loader))
         if not ARGS.no_metric:

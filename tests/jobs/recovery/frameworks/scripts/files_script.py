@@ -43,7 +43,7 @@ def inject(job: resilient.Job, step: int) -> None:
         ranks, _, its_step = place.partition("@")
         marker = Path(f"died-{job.rank}@{step}")
         if str(job.rank) in ranks and int(its_step) == step and not marker.exists():
-            marker.touch()
+            marker.open("a").close()  # a recovery hides other new files
             if len(ranks) > 1:
                 torch.distributed.barrier()
             os.kill(os.getpid(), signal.SIGKILL)

@@ -60,7 +60,7 @@ def die_once(place: str) -> None:
     mark = f"{os.environ['RANK']}@{place}"
     marker = ARGS.out / f"died-{mark}"
     if mark in ARGS.die and not marker.exists():
-        marker.touch()
+        marker.open("a").close()  # a recovery hides other new files
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -90,7 +90,7 @@ class Dies(TrainerCallback):
         mark = f"{os.environ['RANK']}@{place}"
         marker = ARGS.out / f"died-{mark}"
         if mark in ARGS.die and not marker.exists():
-            marker.touch()
+            marker.open("a").close()  # a recovery hides other new files
             os.kill(os.getpid(), signal.SIGKILL)
 
     def on_prediction_step(self, args, state, control, **_):
