@@ -100,6 +100,6 @@ class DeafDispatcher(AllToAllTokenDispatcher):
                     signal.pause()
             while not os.path.exists(self._sign):
                 time.sleep(0.01)
-            os.rename(self._sign, f"{self._sign}-over")
+            open(f"{self._sign}-over", "a").close()
             os.kill(os.getpid(), signal.SIGKILL)
         return super().dispatch(*args, **kwargs)
