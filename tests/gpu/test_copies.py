@@ -18,6 +18,7 @@ from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.encoding import encode
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import ToHost
+from resilient.core.state.watch import WriteWatch
 from tests.components.data.loaders import make_loader, steps_of
 from tests.components.state.objects.test_attributes import Rank
 from tests.components.state.writing import checkpoint_step, part_of
@@ -174,6 +175,32 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monke
     if kind == "cuda":
         num_bytes = sum(tensor.nbytes for tensor in tensors.values())
         figure("a snapshot for the disk", num_bytes / took_s / 1e9, "GB/s")
+
+
+@pytest.mark.gpu
+def test_the_optimizer_waits_for_a_copy_and_the_host_does_not(monkeypatch) -> None:
+    may_end, wait = threading.Event(), ToHost.wait
+    monkeypatch.setattr(ToHost, "wait", lambda self: may_end.wait() and wait(self))
+    tensors, memory = parts_of_a_state("cuda"), NodeMemory.create()
+    before = {name: tensor.cpu() for name, tensor in tensors.items()}
+    memory.ledger.note_training()
+    checkpoints = MemoryCheckpoints(memory, 0, print)
+    checkpoints.enter(0, 0, 0, [(0, [0])])
+    label, watch = StateCopy(3, "memory"), WriteWatch(tensors)
+    assert checkpoints.begin(label, part_of(3, tensors), encode(DiskRequest("")), watch=watch)
+    checkpoints.confirm()
+    checkpoints.wait_for_copies()
+    for tensor in tensors.values():
+        tensor.zero_()
+    assert not checkpoints.steps()
+    may_end.set()
+    checkpoints.finish()
+    finish("cuda")
+    (copy,) = checkpoints.copier.to()
+    assert copy.waited_s >= 0 and not copy.is_torn
+    torch.testing.assert_close(checkpoints.open(label).tensors, before, rtol=0, atol=0)
+    checkpoints.unmap()
+    memory.close()
 
 
 @pytest.mark.gpu

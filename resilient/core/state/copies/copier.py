@@ -114,6 +114,7 @@ class Copy:
         self._problem: str | None = None  # None until the copy has ended
         self._wait: tuple[torch.Event, torch.Event] | None = None
         self._thread: threading.Thread | None = None
+        # This is None as soon as no device reads the sources.
         self._device = next((source.device for _, source in pairs if not source.is_cpu), None)
         self._to_host = ToHost()
         self._to_host.start(pairs)
@@ -128,6 +129,7 @@ class Copy:
     def _finish(self, read_back: ReadBack | None, checks: Sequence[CopyCheck]) -> None:
         try:
             self._to_host.wait()
+            self._device = None
             if read_back is not None and (torn := read_back.torn()):
                 self.is_torn = True
                 problem = (
@@ -156,13 +158,13 @@ class Copy:
 
     def wait_for_copies(self) -> None:
         """Let the current stream wait until the sources may change. The host does not wait."""
-        if self._device is None or not self.is_running:
+        if (device := self._device) is None:
             return
         if self._wait is not None:
             self._to_host.wait_for_copies()
             return
-        stream = torch.accelerator.current_stream(self._device)
-        before, after = (torch.Event(self._device, enable_timing=True) for _ in range(2))
+        stream = torch.accelerator.current_stream(device)
+        before, after = (torch.Event(device, enable_timing=True) for _ in range(2))
         before.record(stream)
         self._to_host.wait_for_copies()
         after.record(stream)
