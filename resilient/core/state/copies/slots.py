@@ -182,9 +182,13 @@ class CopySlots:
             ledger.wish(Use.EXTRA, slots, num_bytes + _SPARE_BYTES)
         if Use.EXTRA not in ledger.refused():
             self._extra_sizes = {shard: size + _SPARE_BYTES for shard, size in self._sizes.items()}
-            self._run(lambda: [self._reserve(slots, size) for slots, size in sizes.items()])
+            self._run(self._reserve_extra, sizes)
 
-    def _run(self, work: Callable[..., object], *args: object) -> None:
+    def _reserve_extra(self, sizes: Mapping[range, int]) -> None:
+        for slots, num_bytes in sizes.items():
+            self._reserve(slots, num_bytes)  # without them, the checkpoints only come less often
+
+    def _run(self, work: Callable[..., None], *args: object) -> None:
         """Reserve or free slots. This takes about 1 s for each GiB, so large ones get a thread."""
         if sum(self._sizes.values()) < _SMALL_BYTES:
             work(*args)
