@@ -335,20 +335,21 @@ def test_an_abort_in_a_finalizer_ends_the_section_silently(
 
 @pytest.mark.slow
 def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer) -> None:
+    """The first abort finds three ranks in the last vote, and the second one all finished."""
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="own-batches wait-at-end")
         agent.start(0, ranks)
-        done = [ranks[0], ranks[2], ranks[3]]
-        agent.wait_all(ev.WorkerFinished, 0, done)
-        agent.abort(0)
-        reports = answers(agent, 0, ranks)
-        assert isinstance(reports[1], ev.WorkerInterrupted)
-        assert {report.step for report in reports} == {STEPS}
-        agent.start(1, ranks, resume_point_of(reports, ranks, ranks))
-        agent.wait_all(ev.WorkerFinished, 1, ranks)
+        agent.wait(lambda: len(lines(tmp_path, "final")) == 3, "three ranks return")
+        for generation, kind in enumerate([ev.WorkerInterrupted, ev.WorkerFinished]):
+            agent.abort(generation)
+            reports = answers(agent, generation, ranks)
+            assert all(isinstance(report, kind) for report in reports), reports
+            assert {report.step for report in reports} == {STEPS}
+            agent.start(generation + 1, ranks, resume_point_of(reports, ranks, ranks))
+            agent.wait_all(ev.WorkerFinished, generation + 1, ranks)
         agent.close()
         finals = [final[1:] for final in lines(tmp_path, "final")]
-        assert finals == [[str(STEPS), finals[0][1]]] * 7, "three before the abort, four after it"
+        assert finals == [[str(STEPS), finals[0][1]]] * (3 + 4 + 4)
         assert len(lines(tmp_path, "after")) == 4
         assert len({entry[0] for entry in lines(tmp_path, "entries")}) == 4
 

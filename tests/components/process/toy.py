@@ -98,7 +98,7 @@ def main(job: resilient.Job) -> None:
     tell("restored", f"{job.generation} {job.rank} {job.step}")
     if "stop-after-restore" in TOY and job.generation == 0 and job.rank == 2:
         os.kill(os.getpid(), signal.SIGSTOP)
-    if "own-batches" in TOY:  # no step is held, so a rank can finish without the others
+    if "own-batches" in TOY:  # no step is held, so the last one is not repeated
         while job.step < STEPS:
             inputs = SAMPLES.inputs[job.step + job.rank :: 24]
             train(job, model, optimizer, (inputs, inputs.argmax(1)))
