@@ -381,7 +381,7 @@ def test_what_the_loop_has_changed_is_suspected(
 
 
 def watching(process: Process) -> UnrestoredValues:
-    values = UnrestoredValues(RankState(None, print))
+    values = UnrestoredValues(RankState(print))
     values.variables = GlobalVariables(process.script.main, {})
     values.attach({"kept": vars(process.script).get("kept")}, [], {}, Classifier(), [])
     values.commit(1)

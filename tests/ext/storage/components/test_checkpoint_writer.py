@@ -91,6 +91,7 @@ def submit(directory, part, world_size=1, *, is_stale=False, **options) -> list[
         checkpoints.enter(0, 0, 0, [(0, [0])])
         request = DiskRequest(str(directory), world_size, **options)
         assert checkpoints.begin(StateCopy(part.manifest.step), part, encode(request))
+        checkpoints.confirm()
         if is_stale:
             memory.mark_stale()
     return notes
