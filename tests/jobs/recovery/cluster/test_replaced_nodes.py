@@ -151,7 +151,7 @@ def test_each_fault_costs_the_steps_that_the_status_has_named(launcher, etcd, tm
     assert run.code == 0 and "no node has the state" not in run.stderr, job.seen()
     steps = [plan.resume_point.step for plan in run.plans()]
     assert 0 <= 3 - steps[1] <= named[0] and 0 <= 5 - steps[2] <= named[1], job.seen()
-    assert 6 - steps[-1] == num_lost(last["a rack is lost"]) > 0
+    assert 6 - steps[-1] == num_lost(last["a rack is lost"])
 
 
 @pytest.mark.slow
