@@ -106,7 +106,8 @@ class ModuleBuffers(Fields):
 
     def encoded(self) -> dict[str, bytes]:
         """Return each small field that may differ between the ranks, as `dump` encodes bytes."""
-        small, values = self._read_small(self._places), {}
+        small = self._read_small(self._places)
+        values: dict[str, bytes] = {}
         self._large = [f for f in self._places if f not in small and self._buffers(f)]
         for field in self._places:
             now, old = small.get(field), self._constants.get(field)

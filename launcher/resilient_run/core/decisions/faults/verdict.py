@@ -41,7 +41,6 @@ from resilient_run.core.decisions.state import JobState
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
 CONFIG_ERRORS = (CONFIG_ERROR, "resilient.errors.UnsupportedFormat")
-MISSING_COPY = "resilient.errors.CheckpointMissing"
 HANG = "hang"
 """The kind of the symptom of a hang."""
 ANY_FAULT = "any fault"
