@@ -157,7 +157,7 @@ class Adapter:
         return False
 
     def adapt(self, loop: "Loop", trainer: Any) -> None:
-        """Make a trainer protect its state, commit its steps, and continue at `loop.step`."""
+        """Make a trainer protect its state, end its steps, and continue at `loop.step`."""
         raise NotImplementedError
 
     def observe(self, trainer: Any, record: Callable[[dict[str, Any]], None]) -> None:

@@ -31,7 +31,7 @@ class OpenSection(Protocol):
 class Loop(Protocol):
     """A call of the train function, as a framework with its own training loop sees it.
 
-    An adapter protects the state, and commits each step. It may protect the position of the
+    An adapter protects the state, and ends each step. It may protect the position of the
     framework's loader by itself. Or it calls `keep_loader` or `make_loader`. After the batches of
     an epoch, it then calls `end_batches`, lets the framework do its work, and calls `end_epoch`.
     All ranks must make the same calls.
@@ -59,7 +59,7 @@ class Loop(Protocol):
 
     @property
     def step(self) -> int:
-        """The number of committed steps."""
+        """The number of steps that have ended."""
 
     @property
     def num_epochs(self) -> int:
@@ -67,7 +67,7 @@ class Loop(Protocol):
 
     @property
     def is_step_made(self) -> bool:
-        """Whether an optimizer has stepped since the last commit."""
+        """Whether an optimizer has stepped since the last step has ended."""
 
     @property
     def is_after_batches(self) -> bool:

@@ -4,8 +4,7 @@ This file has only the public calls and their documentation. resilient/core/loop
 have the work behind them. A method imports its extension only when it is called.
 
 If the generation is aborted, the next call of a method raises `Interrupted`, which ends the train
-function. In the training loop, the method first commits the step in progress, if the optimizer has
-made this step. So no step is lost that all ranks have made.
+function. The job then returns to its newest checkpoint.
 """
 
 import os
@@ -80,7 +79,7 @@ class Job:
 
     @property
     def step(self) -> int:
-        """Number of committed steps, which is also the index of the step in progress.
+        """Number of steps that have ended, which is also the index of the step in progress.
 
         Before the call of `protect`, it is the step from which the job continues. In the code
         after the batches of an epoch, it includes the last step of this epoch. If the job continues
@@ -301,11 +300,11 @@ class Job:
     ) -> "Versions":
         """Publish the weights of a model as files, for programs such as an inference engine.
 
-        `versions[step]` has the weights after that many steps. The job writes only committed and
-        finite weights, as safetensors in the layout of transformers. The kept versions are a part
-        of the state, so they survive faults, rollbacks and stops. They need `keep` copies of the
-        weights on the device, which are sharded like the model. Call this method on all ranks,
-        before `protect`.
+        `versions[step]` has the weights after that many steps. The job writes only the finite
+        weights of an ended step, as safetensors in the layout of transformers. The kept versions
+        are a part of the state, so they survive faults, rollbacks and stops. They need `keep`
+        copies of the weights on the device, which are sharded like the model. Call this method on
+        all ranks, before `protect`.
 
         Args:
             model: a module, which may use DDP, FSDP2 or tensor parallelism. For a PEFT model, only
@@ -384,7 +383,7 @@ class Job:
         loader belongs to the epoch, for example an evaluation or `scheduler.step()`. If a fault
         interrupts this code, the last batch and this code run again, and its changes to protected
         objects take effect exactly once. After a fault within the batches, the epoch begins again
-        with the per-rank state that it began with, and the loader skips to the committed batch.
+        with the per-rank state that it began with, and the loader skips to the restored batch.
 
         If the script leaves this loop for any reason other than a stop, a resumed job skips the
         loop, unless its arguments have changed.
@@ -449,7 +448,8 @@ class Job:
         """End the step that a protected optimizer has made.
 
         Call this method at the end of each step, in a loop that draws its own batches. If no
-        optimizer is protected, each call counts as one step.
+        optimizer is protected, each call counts as one step. The call only counts the step, and the
+        job chooses which steps get a checkpoint.
         """
         self._call.steps.notice_early_commit()
         self._call.commit(site_of(sys._getframe(1)))
@@ -525,7 +525,8 @@ class Job:
         machine. A bug such as a NameError ends the job without this wait.
 
         Any rank may wait alone, even in the setup or in a section. Avoid a long wait between
-        `optimizer.step()` and the next batch, because the rank has no complete step there.
+        `optimizer.step()` and the next batch, because a stop can take no checkpoint there. From the
+        first wait on, the job takes a checkpoint in each step.
 
         Args:
             future: a `concurrent.futures.Future`, such as that of `ThreadPoolExecutor.submit`.
@@ -547,7 +548,8 @@ class Job:
         numbers do not change those of the training.
 
         If a fault or a stop interrupts the section, the job goes back and runs it again, so it must
-        be able to write its files twice.
+        be able to write its files twice. A step with a section gets a checkpoint, and so does the
+        step before it if the section comes at its previous period.
 
         Args:
             name: name of the section in the report, and in messages about hanging ranks.
@@ -569,7 +571,7 @@ class Job:
         Call this method before `protect`. If a fault or a stop interrupts the function, it runs
         again. So the function must be able to write its files twice. Its changes to protected
         objects take effect when every rank has completed it. In a loop without a protected loader,
-        it runs again at the end of `protect`.
+        it runs again at the end of `protect`. Each step with a call gets a checkpoint.
 
         Args:
             num_steps: number of steps between two calls.
@@ -589,8 +591,8 @@ class Job:
         """Return whether the job was asked to stop, by SIGTERM or SIGINT on any node.
 
         Call it on all ranks, at the beginning of a step. All of them get the same answer. If steps
-        take less than a tenth of `--shutdown-timeout`, the call sends no message, and may answer
-        two steps and a tenth of a second late.
+        take less than a fifteenth of `--shutdown-timeout`, the call sends no message, and may
+        answer a few steps late.
 
         After the first call, a signal no longer interrupts the ranks at once. They have half of
         `--shutdown-timeout` to save their files and to return. The job then ends with exit code 75.

@@ -33,7 +33,7 @@ class State(SimpleNamespace):
 
     After a fault, each rank gets its own values of the newest checkpoint. A value can be a
     number, a string, a tensor, an array, a random number generator, a plain object, or a container
-    of these. The values are copied at each step, without a wait for the GPU.
+    of these. The values are copied for each checkpoint.
     """
 
 

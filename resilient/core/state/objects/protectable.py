@@ -13,8 +13,8 @@ from resilient.errors import ConfigError
 class Protectable:
     """Base class of an object with large tensors that is neither a module nor an optimizer.
 
-    `job.protect` copies the state of any other object in each step, and cannot reshard it. The
-    tensors of this one are treated like the parameters of a module. They are kept by reference,
+    `job.protect` copies the state of any other object for each checkpoint, and cannot reshard it.
+    The tensors of this one are treated like the parameters of a module. They are kept by reference,
     follow a new mesh, and have their names in a checkpoint:
 
         class Average(resilient.Protectable):
@@ -36,7 +36,7 @@ class Protectable:
     """
 
     def tensors(self) -> Mapping[str, Tensor]:
-        """Return the tensors by name, and not copies or new views. This is called in each step.
+        """Return the tensors by name, and not copies or new views. This is called often.
 
         A restore writes into them. So all of them must exist at `job.protect`, and keep their
         shapes and dtypes. With FSDP2 or `parallel=`, a tensor that differs between the ranks must
@@ -45,7 +45,7 @@ class Protectable:
         return {}
 
     def state_dict(self) -> Any:
-        """Return all other values, which are copied in each step.
+        """Return all other values, which are copied for each checkpoint.
 
         They may be numbers, strings, arrays, tensors with one element, and containers of these.
         They must be equal on all ranks. The job compares them at times, and ends if they differ.
