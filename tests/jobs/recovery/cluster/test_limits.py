@@ -28,7 +28,7 @@ def main(job):
     optimizer = torch.optim.SGD([model.weight], lr=0.1)
     job.protect(model=model, optimizer=optimizer)
     while job.step < 9:
-        if job.step == 3:  # only memory that the rank takes from now on counts
+        if job.step == 0:  # only memory that the rank takes from now on counts
             limit.write_text(str(free_mib << 20))
             limit.with_name("cgroup.procs").write_text("0")
         model(torch.ones(2)).backward()
