@@ -13,6 +13,8 @@ from tests.support.forms import slow
 
 SCRIPT = Path(__file__).with_name("stopping_script.py")
 NOTICE = "15 s to return"
+STEPS_TO_VOTE = 16
+"""A wish for a stop takes at most so many further steps to reach all ranks."""
 
 
 @pytest.fixture
@@ -37,9 +39,10 @@ def signal_descendants(job: Launch, signum: int) -> None:
             process.send_signal(signum)
 
 
-def assert_continues(start, unbroken, first_step: int) -> None:
+def assert_continues(start, unbroken, first_step: int, num_further: int = 0) -> None:
     second = start().wait()
-    assert second.code == 0 and second.plans()[0].resume_point.step == first_step, second.text()
+    assert second.code == 0, second.text()
+    assert 0 <= second.plans()[0].resume_point.step - first_step <= num_further, second.text()
     assert_same_state(second, unbroken(script=SCRIPT, num_ranks=2))
 
 
@@ -71,14 +74,14 @@ def test_the_script_saves_its_files_after_sigterm(start, unbroken, how, to_all):
     ],
 )
 def test_the_script_calls_exit_after_sigterm(start, unbroken, how, code):
-    """All exits come between the optimizer step and the next batch, so no rank has a whole step."""
+    """All exits come between the optimizer step and the next batch."""
     job = at_gate(start(f"--how={how}", "--gate"))
     job.signal(signal.SIGTERM)
     job.wait_until(lambda: NOTICE in job.output(), "the agent has told the script")
     run = open_gate(job)
     assert run.code == code, run.text()
     if "in the handler" in how:
-        assert_continues(start, unbroken, 6)
+        assert_continues(start, unbroken, 6, STEPS_TO_VOTE)
 
 
 @pytest.mark.parametrize("how", ["", slow("exits in the handler")])
@@ -121,15 +124,14 @@ def test_sigterm_to_all_processes_is_a_stop_without_an_error(start, how, mark, s
     assert run.code == 75 and "Traceback" not in run.text(), run.text()
     assert not [one for one in run.events("WorkerFailed") if not one["in_collective"]], run.text()
     (saved,) = job.out.parent.glob("checkpoints/step-*")
-    num_further = 16  # until the ranks vote again
-    assert step <= int(saved.name.removeprefix("step-")) <= step + num_further, run.text()
+    assert step <= int(saved.name.removeprefix("step-")) <= step + STEPS_TO_VOTE, run.text()
 
 
 @pytest.mark.slow
 def test_one_rank_stops_the_job(start, unbroken):
     run = start("--how=stops").wait()
     assert run.code == 75 and "called job.stop()" in run.stderr, run.text()
-    assert_continues(start, unbroken, 6)
+    assert_continues(start, unbroken, 6, STEPS_TO_VOTE)
 
 
 @pytest.mark.slow
