@@ -100,7 +100,8 @@ def compare(ours: Facts, plain: Facts) -> tuple[float, dict[str, str]]:
         usual.append(per_step(ours, first + NUM_DISTURBED_STEPS, end))
         usual_ns = usual[-1]["device_ns"]
         copies_ns.append((per_step(ours, first, end)["device_ns"] - usual_ns) * (end - first))
-        means_ns.append(usual_ns + copies_ns[-1] / ours["interval"])
+        is_included = step + 1 in ours["copies"]
+        means_ns.append(usual_ns + (0 if is_included else copies_ns[-1] / ours["interval"]))
     a, b = ({key: fmean(span[key] for span in job) for key in job[0]} for job in (usual, theirs))
     more = {name: a[name] - b[name] for name in a}
     error_ns = math.hypot(error_of(means_ns), error_of([span["device_ns"] for span in theirs]))
