@@ -208,9 +208,10 @@ def check_variant(name: str, first: StepStart, last: StepStart, facts: dict[str,
     assert num_steps >= NUM_STEPS
     num_votes = last.num_votes - first.num_votes
     num_waits = last.num_gpu_waits - first.num_gpu_waits
-    # A checkpoint has two further votes, and waits for the GPU before the first one.
-    assert num_votes == (num_steps + 2 * num_waits) * has_votes * (NUM_RANKS > 1)
-    assert num_waits == (last.num_checkpoints - first.num_checkpoints) * (NUM_RANKS > 1)
+    num_checkpoints = (last.num_checkpoints - first.num_checkpoints) * (NUM_RANKS > 1)
+    # A vote waits for the GPU before each read and each comparison. A further one confirms.
+    assert num_votes == (num_steps + num_waits + num_checkpoints) * has_votes * (NUM_RANKS > 1)
+    assert num_checkpoints <= num_waits <= 2 * num_checkpoints
     assert (last.num_checkpoints > first.num_checkpoints) == (name == DEFAULTS)
     for variable, ours in OUR_SETTINGS.items():
         assert facts.get(variable) == (None if name == PLAIN else env.get(variable, ours))
