@@ -9,7 +9,7 @@ have done. A repeated step could load the best weights of a later one, or delete
    files of the abandoned steps. Such a file is good again as soon as anyone has written it.
 3. Until then, a step that reads it gets a copy of what it has read the first time. Only small files
    have copies, but a large model has slow steps. A file that did not exist at the checkpoint seems
-   to be missing. Any other read ends the job.
+   to be missing, unless it is a note from the step that has failed. Any other read ends the job.
 4. Code that runs again may repeat its deletions, its renames and its `mkdir`.
 
 **The files themselves are never rolled back.** They may be the user's only weights, and the job may
@@ -39,6 +39,7 @@ from resilient.core.files.journal import MISSING, Change, Journal, Kind, ReadCop
 from resilient.core.files.operations import Origin, notify
 from resilient.core.patches import around, patch
 from resilient.core.protocol.model import Version
+from resilient.core.stderr import say
 from resilient.errors import ConfigError
 
 SET_UP = Version(-1)
@@ -102,6 +103,8 @@ class FileTracker:
         self._earlier = dict(self._journal.changes)  # those that this call has not repeated yet
         self._abandoned: dict[Stamp, Change] = {}
         self._uses: dict[object, tuple[float, float]] = {}  # the last steps of a use and a wish
+        self._named: set[str] = set()
+        self._created: list[str] = []  # in the step in progress
         self._patches = ExitStack()
 
     # ------------------------------------------------------------ the course of a call
@@ -161,6 +164,12 @@ class FileTracker:
                 patch(owner, "open", around(self._open), until=self._patches)
             for name in "exists", "isfile":
                 patch(os.path, name, around(self._exists), until=self._patches)
+
+    def end_step(self) -> None:
+        """Note that the files which this step has created are no notes for a further attempt."""
+        while self._created:
+            if (change := self._journal.changes.get(self._created.pop())) is not None:
+                self._journal.add(replace(change, is_unfinished=False))
 
     def close(self) -> None:
         operations.listener = None
@@ -242,9 +251,18 @@ class FileTracker:
         change = self._abandoned_change(path)
         if change is None or self._origin() is Origin.RUNTIME:
             return None
+        if change.is_unfinished and _is_small_text(path):
+            # A script that crashes on purpose, or avoids what has failed, relies on such a note.
+            self._name_note(change)
+            return None
         if self._is_new(change):
             return False
         return True if self._copies.find(path, self._loop.version()) else None
+
+    def _name_note(self, change: Change) -> None:
+        if change.path not in self._named:
+            self._named.add(change.path)
+            say(f"{change.path} exists, because the interrupted step {change.version.step} left it")
 
     # ------------------------------------------------------------ changes
 
@@ -359,7 +377,9 @@ class FileTracker:
                 self._want_checkpoint(path, is_routine=_is_small_text(path))
         self._earlier.pop(path, None)
         created, abandoned = None if exists else version, moved.abandoned if moved else None
-        self._journal.add(Change(path, kind, version, created, abandoned))
+        is_unfinished = kind is Kind.WRITTEN and (not exists or path in self._created)
+        self._created += [path] * is_unfinished
+        self._journal.add(Change(path, kind, version, created, abandoned, is_unfinished))
 
     # ------------------------------------------------------------ both
 

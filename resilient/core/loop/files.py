@@ -60,6 +60,10 @@ class ScriptFiles(CallExtension):
             lambda: tracker.wanted_step > checkpoints.newest_step and memory.is_on
         )
 
+    def after_step(self) -> None:
+        if self._tracker is not None:
+            self._tracker.end_step()
+
     def _of_all_nodes(self, changes: list[Change]) -> list[Change]:
         """Return the changes that any rank has passed, the newest last. Collective."""
         if self._place.has_peers and backend_of(dist.group.WORLD, "cpu") is not None:

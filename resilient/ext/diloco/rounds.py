@@ -5,9 +5,9 @@ Models" (arXiv 2311.08105). In a *round*, each group makes some *inner steps* wi
 optimizer of the script. Then all ranks average how far their parameters have moved. An *outer
 optimizer* takes this average as the gradient of the parameters with which the round began.
 
-**One round is one committed step.** The parameters are equal on all ranks after each round, so they
-can be restored like those of DDP. But the inner steps overwrite them. Therefore, the committed
-state is a copy in host memory (`LiveState.keeps_copy`), which also gives the beginning of a round.
+**One round is one step.** The parameters are equal on all ranks after each round, so they can be
+restored like those of DDP. But the inner steps overwrite them. Therefore, the state of a
+round is a copy in host memory (`LiveState.keeps_copy`), which also gives the beginning of a round.
 
 The state of the inner optimizer differs between the groups, so each group has a shard of its own.
 A new rank gets it from its group. If a whole group is lost, the job returns to a checkpoint, as

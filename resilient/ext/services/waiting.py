@@ -140,7 +140,7 @@ class ServiceWaits:
             warn(
                 f"interrupted wait for {name}",
                 f"the wait for the service {name} was interrupted between optimizer.step() and the "
-                "commit, so this rank has no complete step. To repeat no steps, wait at the "
+                "end of its step, which has no checkpoint. To repeat no steps, wait at the "
                 "beginning of the next step, or in job.every()",
             )
 

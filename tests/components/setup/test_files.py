@@ -45,6 +45,7 @@ class Rank:
         wishes = []
         for self.step in steps:
             body(self.step)
+            self.tracker.end_step()
             wishes += [self.step] * (self.tracker.wanted_step == self.step + 1)
         return wishes
 
@@ -346,3 +347,15 @@ def test_a_file_that_the_repeated_setup_has_replaced_is_refused(rank):
 
 def test_a_wrapped_function_can_be_sent_to_another_process(rank):
     assert pickle.loads(pickle.dumps(torch.save)) is torch.save
+
+
+def test_only_a_note_of_the_step_that_has_failed_stays_visible(rank, capfd):
+    """Scripts that crash on purpose leave such a note, so that they crash only once."""
+    rank.run(range(3, 4), lambda _: Path("flag").touch())
+    rank.step = 5
+    Path("killed").touch()
+    torch.save(0, "best.pt")
+    for _ in range(2):
+        rank.begin(2)
+        assert [name for name in ("flag", "killed", "best.pt") if Path(name).exists()] == ["killed"]
+        assert "killed exists, because the interrupted step 5 left it" in capfd.readouterr().err

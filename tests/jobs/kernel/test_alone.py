@@ -104,7 +104,7 @@ def main(job):
     for _ in job.epochs(1):
         for x in loader:
             if (job.rank, job.step) == (1, 7) and not os.path.exists("killed"):
-                os.mkdir("killed")
+                open("killed", "w").close()
                 os.kill(os.getpid(), signal.SIGKILL)
             optimizer.zero_grad()
             model(x).sum().backward()
@@ -126,7 +126,7 @@ def test_the_extension_of_the_contributing_page_runs_in_a_job(tmp_path):
     order.write_text(order.read_text().replace("ORDER = (", 'ORDER = ("milestones",'))
     (tmp_path / "train.py").write_text(KILLED_ONCE)
 
-    options = "--standalone", "--nproc-per-node=2", "--spares=0"
+    options = "--standalone", "--nproc-per-node=2", "--spares=0", "--commits=all"
     done = commands.run(
         [sys.executable, "-m", "resilient_run", *options, "train.py"],
         cwd=tmp_path,

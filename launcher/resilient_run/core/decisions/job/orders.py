@@ -57,7 +57,7 @@ def pause(draft: DecisionDraft, reason: str, by_s: float = inf) -> None:
     """End a healthy generation without losing a step. Every planned event does so.
 
     An abort can come when only some shards have made a step, or when all ranks have changed their
-    state and none has committed it. Only the ranks know a safe point (loop/steps.py). The job
+    state since their checkpoint. Only the ranks know a safe point (loop/checkpoints.py). The job
     keeps running until the first of them has left there, and then aborts the others.
 
     Args:
