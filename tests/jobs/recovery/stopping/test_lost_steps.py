@@ -67,9 +67,10 @@ def test_a_stop_at_each_place_of_a_step_loses_nothing(start, unbroken):
 
 
 @pytest.mark.slow
-def test_a_stop_whose_time_runs_out_says_how_many_steps_it_loses(start):
+def test_a_stop_whose_time_runs_out_writes_the_memory_checkpoint_and_says_so(start):
     run = start("--stop=stuck --step=18", "--shutdown-timeout=12").wait()
-    assert run.code == 74 and f"{18 - step_on_disk(run)} steps are lost" in run.stderr, run.text()
+    assert run.code == 75 and 10 <= (step := step_on_disk(run)) <= 18, run.text()
+    assert f"step {step} is on disk; the steps since then will be repeated" in run.stderr
 
 
 @pytest.mark.slow

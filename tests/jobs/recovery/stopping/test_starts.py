@@ -373,7 +373,8 @@ def test_a_checkpoint_has_a_section_after_the_commit_of_its_step(launcher, tmp_p
     run = launcher(
         "--nproc-per-node=2", f"--checkpoint-dir={directory}", "--checkpoint-every=5", script
     )
-    wait_until(lambda: [*complete_versions(directory)] == [(5, 1)], "it", run._seen)
+    wait_until((directory / "step-00000005").exists, "the last name of the folder", run._seen)
+    assert [*complete_versions(directory)] == [(5, 1)]
     for shard in range(2):
         (group,) = (
             checkpoint_reader.load(directory, 5, shard).metadata.optimizers["optimizer"].groups
