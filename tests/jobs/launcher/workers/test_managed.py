@@ -86,7 +86,7 @@ def test_recovery_by_a_spare(launch: Launcher) -> None:
     (launch.base / "finish").touch()
     assert run.wait() == 74, run.stderr
     assert "rank 1 died (SIGKILL)" in run.stderr
-    assert run.stderr.count("written to disk: no space.") == 1
+    assert run.stderr.count("cannot be written to disk: no space.") == 1
     assert "latest checkpoint" not in run.stderr
 
 
