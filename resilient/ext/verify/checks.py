@@ -154,5 +154,9 @@ class RepeatedSteps(CallExtension):
     def after_step(self) -> None:
         self._begin_step()
 
+    def needs_checkpoint(self, step: int) -> bool:
+        """The next generation computes the step again from the tensors of the step before."""
+        return self._must_repeat
+
     def explain_error(self, error: BaseException) -> Finding | None:
         return self._repetitions.after_error(error, self._generation_context)
