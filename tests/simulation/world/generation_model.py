@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 
 _GIVES = ("joined", "training", "finished")
 
+# These are copies of constants of the worker, whose modules would import torch.
+FIRST_STEPS = 2
+SLOW_SHARE = 1 / 15
+
 
 class GenerationModel:
     """The model of one generation.
@@ -296,7 +300,7 @@ class GenerationModel:
             return
         if self.cluster.recomputations.some_leave(self):
             return
-        if self.cluster.updates.breaks(self) or self._some_pause() or self._begin_section():
+        if self.cluster.updates.breaks(self) or self._begin_section():
             return
         if self._awaits_copy() or self.cluster.roll_backs.some_ask(self) or self._finds_something():
             return
@@ -325,7 +329,7 @@ class GenerationModel:
         self.cluster.timeline.after(longest_s + 0.001, self._end_step)
 
     def _end_step(self) -> None:
-        self._stepping = False
+        self._stepping = self._some_pause()
         self._try_step()
 
     def vote(self, process: Process) -> None:
@@ -337,6 +341,21 @@ class GenerationModel:
                     voter.end_body()
                 else:
                     self._soon(voter, 0.001, Process.end_body)
+
+    def has_checkpoint(self, step: int) -> bool:
+        """Return whether the ranks take a checkpoint of this step. Only those of the intervals are
+        copied, so the tensors may be the only copy, as on a host without room."""
+        settings = self.cluster.settings
+        intervals = settings.memory_steps, settings.checkpoint_steps
+        return (
+            step <= self.plan.resume_point.step + FIRST_STEPS
+            or any(every and not step % every for every in intervals)
+            or self._is_slow()
+        )
+
+    def _is_slow(self) -> bool:
+        settings = self.cluster.settings
+        return settings.step_s * self.cluster.slowness >= SLOW_SHARE * settings.config.grace_s
 
     def _spread_step(self, process: Process, got_s: float, done_s: float) -> None:
         """Let this rank receive the result after got_s, and commit the step after done_s. If it
@@ -423,10 +442,14 @@ class GenerationModel:
         return finding is not None
 
     def _some_pause(self) -> bool:
-        """Let all ranks take a checkpoint and leave, if one of them has heard of a pause."""
-        if not any(process.paused == self.generation for process in self.ranks.values()):
+        """Let all ranks take a checkpoint and leave after a step, if one has heard of a pause."""
+        ranks = self.ranks.values()
+        if not any(process.paused == self.generation for process in ranks):
             return False
-        if self.cluster.settings.has_devices and not self._has_put_off_pause:
+        has_voted = self._num_votes[self.plan.resume_point.step + self.num_steps] == len(ranks)
+        if not (has_voted and self._trains() and self._all_can_act()):
+            return False
+        if self.cluster.settings.has_devices and not (self._has_put_off_pause or self._is_slow()):
             self._has_put_off_pause = True  # the host of a GPU reads a flag one step late
             return False
         for _, process in sorted(self.ranks.items()):

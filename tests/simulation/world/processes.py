@@ -71,7 +71,7 @@ class Process:
         stage: starting, ready, entered, joined, training, finished or gone.
         live: the current state; None if there is no complete one.
         inherited: what the workers of leaving nodes have given to it, until its next restore.
-        is_offered: `live` counts as a copy, because the ranks have paused or have returned.
+        is_offered: `live` counts as a copy, because it is still the newest confirmed checkpoint.
         is_in_section: the process runs a section.
         dirty: the optimizer has begun, but the step is not counted.
         refused: what has kept a copy of this generation from becoming a checkpoint.
@@ -300,7 +300,7 @@ class Process:
     def restored(self, copy: SimulatedCopy) -> None:
         self.step = self.cluster.lineage.steps[copy.content]
         self.live, self.inherited = copy, []
-        self.dirty = self.is_offered = False
+        self.dirty, self.is_offered = False, True
         self.stage, self._has_trained = "training", True
         self.progress()
         if self.model is not None and not UpdatePoint.of(self.model.plan.resume_point).only_keeps:
@@ -325,7 +325,7 @@ class Process:
     def begin_step(self) -> None:
         """Note that the optimizer begins to change the parameters."""
         self._complete_memory_checkpoint(self._copying)  # the optimizer waits for the copy
-        self.dirty = True
+        self.dirty, self.is_offered = True, False
 
     def commit(self) -> None:
         """Count the step that has begun."""
@@ -349,6 +349,7 @@ class Process:
     def end_body(self) -> None:
         """Take the checkpoints that are due, because all ranks have finished the step."""
         assert self.model is not None
+        self.is_offered = not self.dirty and self.model.has_checkpoint(self.step)
         if not self.cluster.updates.withholds(self):
             self.model.persisted(self)
             every = self.cluster.settings.memory_steps
@@ -365,13 +366,14 @@ class Process:
 
     def begin_section(self) -> None:
         self._complete_memory_checkpoint(self._copying)
-        self.is_in_section = True
+        self.is_in_section, self.is_offered = True, False
 
     def end_section(self) -> None:
-        """Add the section to the step. A memory checkpoint of this step stays as it is."""
+        """Add the section to the step, and take its checkpoint again. The copy in the memory of the
+        node stays as it is."""
         assert self.live is not None
         self.live = self.live._replace(sections=(*self.live.sections, self.generation))
-        self.is_in_section = False
+        self.is_in_section, self.is_offered = False, True
         self.progress()
 
     def finish_if_done(self) -> None:
