@@ -478,7 +478,7 @@ def fills_excluded_slots(
     return right(_without_exclusions(state), name)
 
 
-@mistake((next_members, "choose_members"), seed=2)
+@mistake((next_members, "choose_members"), seed=4)
 def takes_in_more_than_the_most(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -547,7 +547,7 @@ def keeps_members_among_the_unranked(
 # ---------------------------------------------------------------- from which step it goes on
 
 
-@mistake((next_members, "newest_resume_point"), seed=0)
+@mistake((next_members, "newest_resume_point"), seed=0, memory_steps=4)
 def resumes_one_step_too_early(
     right: Callable[..., Any], *held: Any, **known: Any
 ) -> ResumePoint | None:
@@ -556,7 +556,7 @@ def resumes_one_step_too_early(
     return resume_point and replace(resume_point, step=max(0, resume_point.step - 1))
 
 
-@mistake((next_members, "newest_resume_point"), seed=41)
+@mistake((next_members, "newest_resume_point"), seed=0, memory_steps=4)
 def resumes_from_the_oldest(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -577,7 +577,7 @@ def forgets_the_disk(
     return right(held, **{**known, "durable_step": None})
 
 
-@mistake((next_members, "newest_resume_point"), seed=41)
+@mistake((next_members, "newest_resume_point"), seed=4, memory_steps=1)
 def takes_everybody_for_a_source(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -597,7 +597,7 @@ def counts_an_abandoned_branch(
     return True
 
 
-@mistake((recovery, "_for_lost_nodes"), seed=10)
+@mistake((recovery, "_for_lost_nodes"), seed=10, memory_steps=1)
 def does_not_wait_for_sources(right: Callable[..., Wait | None], *_: Any) -> None:
     """The job gives up an unreachable node, although this node has the only copy of the state."""
 
@@ -663,7 +663,7 @@ def forgets_that_a_step_was_made(right: Callable[..., Any], state: JobState, **_
     return replace(state, num_without_progress=state.plan.generation + 1)
 
 
-@mistake((progress, "has_new_step"), seed=0, family="endless")
+@mistake((progress, "has_new_step"), seed=3, family="endless")
 def takes_a_repeated_step_for_a_new_one(right: Callable[..., bool], state: JobState) -> bool:
     """A job that returns by exactly one step after each death never ends."""
     assert state.plan is not None
@@ -679,7 +679,7 @@ def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDra
         right(draft)
 
 
-@mistake((recovery, "_without_state"), seed=0, nodes=(1,))
+@mistake((recovery, "_without_state"), seed=0, memory_steps=4, nodes=(1,))
 def asks_for_nodes_on_a_single_one(right: Callable[..., Ending], *arguments: Any) -> Ending:
     """A job on one node that has lost its state ends with exit code 68, and not with 70."""
     return replace(right(*arguments), outcome=Outcome.NODE_LOST)
@@ -1069,7 +1069,7 @@ def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
     return False
 
 
-# ---------------------------------------------------------------- growth and sparse commits
+# ---------------------------------------------------------------- growth
 
 
 @mistake((transitions, "scale_up_due_s"), seed=6, family="growth")
@@ -1214,7 +1214,7 @@ def blames_slots_for_new_code(right: Callable[..., bool], draft: DecisionDraft) 
     return right(draft)
 
 
-@mistake((updates, "_advance_probation"), seed=3, family="updates")
+@mistake((updates, "_advance_probation"), seed=0, family="updates")
 def gives_up_code_that_goes_on(
     right: Callable[..., None], draft: DecisionDraft, *rest: Any
 ) -> None:

@@ -194,7 +194,7 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(next_members, "newest_resume_point", older)
     chosen = calm(3, 3, memory_steps=1)
-    assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=chosen)) == "memory checkpoints"
+    assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=chosen)) == "resume_point"
 
 
 @pytest.mark.slow

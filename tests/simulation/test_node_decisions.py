@@ -20,7 +20,12 @@ from resilient_run.core.decisions.cluster import node_messages as nm
 from resilient_run.core.decisions.cluster.liveness import Liveness
 from resilient_run.core.decisions.cluster.node_state import NodeState
 from resilient_run.core.decisions.cluster.parts import PlanPart
-from resilient_run.core.decisions.cluster.rules import node_lease, node_reports, node_stop
+from resilient_run.core.decisions.cluster.rules import (
+    node_lease,
+    node_orders,
+    node_reports,
+    node_stop,
+)
 from resilient_run.ext.machines.speed import slow_ranks
 from resilient_run.ext.storage.node_policy import (
     DiskPolicy,
@@ -99,11 +104,15 @@ def test_of_two_nodes_the_leader_stays_and_the_other_one_waits() -> None:
     assert trace.count("registered as") == 3
 
 
-@pytest.mark.parametrize("has_new_leader", [False, True])
+@pytest.mark.parametrize(
+    "news",
+    [[], [nm.Changed(ch.LeaderChanged("other", 2))], [nm.LeaseEnded(), nm.Registered(99, 100.0)]],
+    ids=["nothing", "leader", "incarnation"],
+)
 def test_a_plan_waits_for_the_lease_only_until_the_next_inventory(
-    monkeypatch: pytest.MonkeyPatch, has_new_leader: bool
+    monkeypatch: pytest.MonkeyPatch, news: list[nm.NodeEvent]
 ) -> None:
-    """A new leader may give other ranks to the workers that an inventory shows as free."""
+    """The leader may give other ranks to the workers that an inventory shows as free."""
     step, seen = node.step, []
 
     def record(state: NodeState, event: Any, now_s: float) -> node.NodeDecision:
@@ -119,10 +128,11 @@ def test_a_plan_waits_for_the_lease_only_until_the_next_inventory(
     state, published = seen[0]
     assert state.lease.ends_s is not None
     late_s = state.lease.ends_s - state.config.fence_margin_s / 2
-    for event in [published, *[nm.Changed(ch.LeaderChanged("other", 2))] * has_new_leader]:
+    for event in [published, *news]:
         state = step(state, event, late_s).state
+    assert (node_orders.plan_to_enter(state) is None) is bool(news)
     effects = step(state, nm.Renewed(late_s + 10.0), late_s).effects
-    assert any(isinstance(its, nm.EnterGeneration) for its in effects) is not has_new_leader
+    assert any(isinstance(its, nm.EnterGeneration) for its in effects) is not bool(news)
 
 
 def test_a_dead_agent_is_expelled_by_another_one_or_evicted_by_its_successor() -> None:

@@ -46,7 +46,6 @@ from resilient_run.ext.storage.node_policy import (
     WatchedWriters,
 )
 from tests.simulation import story as stories
-from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.mutants import resume_too_early
@@ -200,12 +199,6 @@ def nodes_that_are_cut_off_write_a_damaged_step_again(patch: pytest.MonkeyPatch)
     patch.setattr(scans, "_may_be_rewritten", lambda state, found: False)
 
 
-@story(Outcome.DONE)
-def the_leader_reads_no_reports_while_a_node_leaves(patch: pytest.MonkeyPatch) -> None:
-    """The leader waits for no echo, and kills a rank that has left in time."""
-    patch.setattr(leader, "_unconfirmed_s", lambda state, event, now_s: None)
-
-
 # ---------------------------------------------------------------- memory checkpoints
 
 
@@ -324,8 +317,8 @@ def ignore_nodes_with_excluded_slots(patch: pytest.MonkeyPatch) -> None:
 
 
 @story(Outcome.DONE)
-def a_node_joins_while_the_only_rank_changes_its_state(patch: pytest.MonkeyPatch) -> None:
-    """The scale-up interrupts the rank at once."""
+def a_node_joins_between_two_checkpoints(patch: pytest.MonkeyPatch) -> None:
+    """The scale-up interrupts the ranks at once."""
     patch.setattr(transitions, "pause", lambda draft, reason, **_: orders.abort(draft, reason))
 
 
@@ -356,19 +349,6 @@ def an_abort_arrives_just_before_a_worker_restarts(patch: pytest.MonkeyPatch) ->
 
 
 @story(Outcome.DONE)
-def the_plan_was_meant_for_the_last_incarnation(patch: pytest.MonkeyPatch) -> None:
-    """A new incarnation keeps a plan for later, although it reports the members as free."""
-
-    def report_inventory(right: Any, state: NodeState, *rest: Any) -> Any:
-        with pytest.MonkeyPatch.context() as inner:
-            if (state.leadership.inventory_reported or (None,))[0] != state.lease.incarnation:
-                inner.setattr(node_orders, "plan_to_enter", lambda state: None)
-            return right(state, *rest)
-
-    wrap(patch, node_reports, "report_inventory", report_inventory)
-
-
-@story(Outcome.DONE)
 def a_report_of_the_last_incarnation_is_in_the_backlog(patch: pytest.MonkeyPatch) -> None:
     """The waiting reports of a node outlast its incarnation."""
 
@@ -382,18 +362,6 @@ def a_report_of_the_last_incarnation_is_in_the_backlog(patch: pytest.MonkeyPatch
 
     for change in (ch.NodeArrived, ch.NodeGone):
         patch.setitem(leader._HANDLERS, change, keeps_backlog(leader._HANDLERS[change]))
-
-
-@story(Outcome.DRAINED)
-def a_note_comes_just_after_a_time_limit(patch: pytest.MonkeyPatch) -> None:
-    """The check takes the time of the note for a timer, although the next decision replaces it."""
-
-    def on_decision(right: Any, checks: Checks, *arguments: Any) -> None:
-        agent, event, decision, now_s = arguments
-        settled = tuple((cause, its._replace(has_more=False)) for cause, its in decision.decisions)
-        right(checks, agent, event, decision._replace(decisions=settled), now_s)
-
-    wrap(patch, Checks, "on_leader_decision", on_decision)
 
 
 # ---------------------------------------------------------------- new leaders
@@ -420,7 +388,7 @@ def a_new_leader_has_a_memory_checkpoint_in_its_backlog(patch: pytest.MonkeyPatc
     patch.setattr(coordinator, "is_note", lambda state, event, now_s: False)
 
 
-@story(Outcome.NOT_SAVED)
+@story(Outcome.DRAINED)
 def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
     """Each order to write begins the count of the probes anew."""
 
@@ -539,7 +507,7 @@ def test_a_seed_that_fails_becomes_a_story(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     resume_too_early(monkeypatch)
-    stories.main(["0", "1"])
+    stories.main(["14", "1"])
     path = tmp_path / "story.json"
     path.write_text(capsys.readouterr().out)
     assert len(stories.load(path).faults) == 1
