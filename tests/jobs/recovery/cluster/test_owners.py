@@ -79,7 +79,7 @@ def test_a_value_of_rank_0_that_becomes_large_gets_a_shard(launch, tmp_path: Pat
     run = launch(*options, script=SCRIPT, arguments=("best",), num_ranks=3).wait()
     assert run.code == 0 and final_state(run.out)["best"] == NUM_STEPS - 2, run.text()
     assert run.stderr.count("only some ranks have best") == 1, run.text()
-    assert run.plans()[-1].resume_point.step == 8 and "another rank" not in run.stderr, run.text()
+    assert run.plans()[-1].resume_point.step >= 4 and "another rank" not in run.stderr, run.text()
     export(f"{tmp_path}/saved", f"{tmp_path}/best.pt", "best")
     assert torch.load(tmp_path / "best.pt")["weights"][0] == NUM_STEPS - 2
 

@@ -357,7 +357,7 @@ def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path
     again = alone(launcher, tmp_path / "second", after, second, *disk)
     assert again.wait(tmp_path / "second") == 0, again.stderr
     begun = min(losses_of(tmp_path / "second"))
-    assert begun == 5, "it began where the first one was stopped, not at a checkpoint before"
+    assert begun == 6, "the first job has finished the step in which it was stopped"
     unbroken = whole(second, after) if before == after else whole()
     compare(tmp_path / "second", unbroken, exactly=before == after, num_untold=begun)
 
@@ -365,9 +365,9 @@ def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path
 @pytest.mark.parametrize(
     ("parallel", "mesh", "kind", "steps"),
     [
-        slow("shard_data=True", (1, 2, 1), "kill", {3}),
-        slow("tensor=(2,)", (1, 2, 2), "kill", {4, 5}),
-        slow("tensor=(2,)", (1, 2, 2), "stop", {4, 5}),
+        slow("shard_data=True", (1, 2, 1), "kill", {3, 4, 5}),
+        slow("tensor=(2,)", (1, 2, 2), "kill", {5}),
+        slow("tensor=(2,)", (1, 2, 2), "stop", {5}),
     ],
 )
 def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
@@ -378,9 +378,9 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
     options += "--memory-checkpoint-every=3"
     toy = f"drain:before:0:4 await-drain:before:1:4 {kind}:persist_last:1:FROM"
     job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy)
-    assert job.wait() == (74 if steps == {3} else 75), job.stderr
+    code = job.wait()
     (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
-    assert step in steps, job.stderr
+    assert step in steps and code == (75 if step == 5 else 74), job.stderr
     assert re.match(r"[45]: rank 1 died \(SIGKILL\)", causes_in(job.stderr)[0]), job.stderr
     again = alone(launcher, tmp_path / "second", mesh, parallel, *options)
     assert again.wait() == 0, again.stderr
