@@ -359,20 +359,20 @@ MUTANTS = {
     # ------------------------------------------------------------ checkpoints and votes
     "a copy is published without the vote": Mutant(
         "resilient/core/loop/checkpoints.py",
-        old="        own = self._says() &",
-        new="        self._protected.confirm()\n        own = self._says() &",
+        old="        own = self._says() |",
+        new="        self._protected.confirm()\n        own = self._says() |",
         killer=VOTED + "test_a_copy_does_not_count_if_its_vote_fails",
     ),
     "an open checkpoint is confirmed at job.commit()": Mutant(
         "resilient/core/loop/checkpoints.py",
-        old="if not is_open:",
+        old="if not is_open or (is_lost and stops):",
         new="if True:",
         killer=BODY
         + "test_a_checkpoint_stays_open_until_the_optimizer_if_code_follows[commit_early]",
     ),
     "the state is not read again after a section": Mutant(
         "resilient/core/loop/steps.py",
-        old="self.checkpoints.take(is_open=self.checkpoints.is_open)",
+        old="self.checkpoints.take(is_open=self.checkpoints.is_open or None)",
         new="pass",
         killer=VOTED + "test_a_section_takes_the_checkpoint_of_its_step_again",
     ),

@@ -79,7 +79,6 @@ class Checkpoints:
         must_stop: the script has called `job.stop` on this rank.
         step: that of the newest checkpoint, or of the resume point.
         is_open: the ranks have not voted for this checkpoint yet.
-        newest_step: that of the newest confirmed copy in memory from this call, or -1.
         is_slow: some rank had slow steps before the newest checkpoint.
     """
 
@@ -97,7 +96,7 @@ class Checkpoints:
         self.wishes: list[Callable[[], bool]] = []
         self.needed_step: int | None = None
         self.must_stop = self.is_open = self.is_slow = False
-        self.step, self.newest_step = place.resume_point.step, -1
+        self.step = place.resume_point.step
         self.forecast, self.hooks = Forecast(), StepListeners()
         self._context, self._place, self._votes = context, place, votes
         self._gradients, self._tasks = gradients, tasks
@@ -154,9 +153,11 @@ class Checkpoints:
         """Return whether this rank raises its flag in the vote before the optimizer."""
         # The flags of the devices are read a step later. A single rank asks after its step.
         num_ahead = 1 + self._votes.are_on_device if self._place.has_peers else 0
-        is_before_end = self.forecast.is_before_end(self._context.step + num_ahead)
+        step = self._context.step + num_ahead
         may_stop = self._says() or self._context.client.has_stop_notice
-        return bool(is_before_end or may_stop or any(wish() for wish in self.wishes))
+        has_slowed = self._has_slow_step and not self.is_slow
+        is_foreseen = self.forecast.next_step(step) <= step
+        return bool(is_foreseen or may_stop or has_slowed or any(wish() for wish in self.wishes))
 
     def propose_vote(self) -> int:
         """Return the step in which this rank wants to vote next."""
@@ -172,8 +173,6 @@ class Checkpoints:
             says |= _Says.PAUSE
         if self.must_stop or client.deferred_exit is not None:
             says |= _Says.STOP
-        if self._has_slow_step and not self.is_slow:
-            says |= _Says.SLOW
         return says
 
     @property
@@ -182,17 +181,23 @@ class Checkpoints:
 
     # ------------------------------------------------------------ how
 
-    def take(self, *, is_wanted: bool = True, is_open: bool = False) -> None:
+    def take(self, *, is_wanted: bool = True, is_open: bool | None = None) -> None:
         """Take a checkpoint of the step that has ended, in place of an open one. Collective.
 
         Args:
             is_wanted: copy it to the memory of the node, even if the interval does not ask for it.
-            is_open: the body of the loop goes on, so the caller must call `confirm` later.
+            is_open: the body of the loop goes on, so the caller must call `confirm` later. None:
+                it has ended on all ranks.
         """
         protected, step = self._protected, self._context.step
         self._context.check(self._place.generation)
         self._votes.confirm()  # a collective after the optimizer may have written wrong values
-        began_s = time.monotonic()
+        began_s, is_lost, stops = time.monotonic(), 0, 0
+        if is_open is not None:  # the ranks may call `job.commit` at different places
+            own = [is_open, not protected.live.lasts_until_optimizer, self._stops]
+            any_open, is_lost, stops = protected.context.reduce(own)
+            is_open = bool(any_open)
+            is_wanted |= is_open and bool(is_lost)  # the tensors will not last until the vote
 
         # The state is read by reference. Checksums show whether it changes before it is copied.
         with side_streams.reading():
@@ -215,21 +220,12 @@ class Checkpoints:
         if not protected.result.is_returning and protected.context.may_copy(step):
             is_written = self._begin_on_disk(step, replaces=was_open)
             self._memory.copy(is_wanted=is_wanted, waits=self._must_copy(step))
-        if not is_open:
+        if not is_open or (is_lost and stops):
             self.confirm()
-            self._memory.note_cost(time.monotonic() - began_s)
-            return
-
-        # The tensors may not last until the next vote, and they may be the only copy.
-        self._memory.note_cost(time.monotonic() - began_s)
-        is_lost, stops = protected.context.reduce(
-            [not protected.live.lasts_until_optimizer, self._stops]
-        )
-        if is_lost and stops:
-            self.confirm()
-        elif is_lost and is_written and self.disk is not None:
+        elif is_lost and is_written and self.disk is not None:  # a host may have no other copy
             self._votes.wait_for_all()
             self.disk.confirm()
+        self._memory.note_cost(time.monotonic() - began_s)
 
     @property
     def _stops(self) -> bool:
@@ -267,31 +263,22 @@ class Checkpoints:
         Raises:
             Interrupted: there was a fault, or the ranks pause here.
         """
-        own = self._says() & ~_Says.SLOW | _Says.SLOW * self._has_slow_step
+        own = self._says() | _Says.SLOW * self._has_slow_step
         says = _Says(self._votes.exchange_flags(own))
         self.is_open, self.is_slow = False, _Says.SLOW in says
         self._protected.confirm()
-        self.newest_step = self._memory.step
         if self.disk is not None:
             self.disk.confirm()
         if not says & (_Says.PAUSE | _Says.STOP):
             return
         is_returning = self._protected.result.is_returning
-        if not is_returning and self._protected.context.may_copy(self.step):
+        if not is_returning:
             self._memory.copy(is_wanted=True)
         self._votes.wait_for_all()  # an abort must not end the first vote of a slower rank
         if _Says.STOP not in says and not is_returning:
             self._context.client.paused_generation = generation = self._place.generation
             self._context.client.abort(generation)
             self._context.check(generation)
-
-    def take_or_copy(self) -> None:
-        """Take a checkpoint of the step that has ended, or copy the one that it has. Collective."""
-        if self.step != self._context.step:
-            self.take()
-        elif self._protected.context.may_copy(self.step):
-            self._memory.copy(is_wanted=True)
-            self.newest_step = self._memory.step
 
     def stop_if_due(self) -> None:
         """Carry out `job.stop` or the exit of a signal handler, if the newest step is safe."""

@@ -55,10 +55,8 @@ class ScriptFiles(CallExtension):
         tracker.verified_step = self.verified_step
         changes = tracker.go_back(restored) if self._place.local_rank == 0 else []
         tracker.begin_steps(restored, self._of_all_nodes(changes))
-        memory, checkpoints = self._context.protected.memory, self._steps.checkpoints
-        checkpoints.wishes.append(
-            lambda: tracker.wanted_step > checkpoints.newest_step and memory.is_on
-        )
+        memory, wishes = self._context.protected.memory, self._steps.checkpoints.wishes
+        wishes.append(lambda: tracker.wanted_step > memory.step and memory.is_on)
 
     def after_step(self) -> None:
         if self._tracker is not None:

@@ -40,9 +40,8 @@ class Forecast:
         self._sections[place] = step, step - last or period
 
     def has_section(self, step: int) -> bool:
-        """Return whether this step has had a section, or the next one will probably have one."""
-        has_had = any(last == step for last, _ in self._sections.values())
-        return has_had or step == self._before_section(step)
+        """Return whether this step has had a section."""
+        return any(last == step for last, _ in self._sections.values())
 
     def is_before_end(self, step: int) -> bool:
         """Return whether the next step may be the last one of its epoch."""

@@ -544,10 +544,14 @@ class Steps:
 
     def _take_checkpoint_if_due(self, *, is_open: bool) -> None:
         checkpoints, step = self.checkpoints, self._context.step
-        is_wanted = checkpoints.step == step or checkpoints.is_wanted(step)
+        is_again = checkpoints.step == step  # a section has preceded `job.commit`
+        self._live.num_sections += is_again
+        # Code after `job.commit` may keep the checkpoint of a task from counting during that task.
+        has_task = self.body.has_commits and any(self.sections.recurring.due(step + 1))
+        is_wanted = is_again or has_task or checkpoints.is_wanted(step)
         # Such a strategy needs the parameters of the step before.
         if is_wanted or checkpoints.is_due(step) or not self.strategy.ends_with_update:
-            checkpoints.take(is_wanted=is_wanted, is_open=is_open)
+            checkpoints.take(is_wanted=is_wanted, is_open=None if self.has_loaders else is_open)
 
     def end_training(self) -> None:
         """End the last step, because the train function has returned. Collective."""
@@ -559,13 +563,12 @@ class Steps:
 
     def take_checkpoint(self) -> None:
         """Let the memory of the node have the newest step, if no other has begun. Collective."""
-        if self.is_between_steps and self.has_stepped:
-            self.checkpoints.take_or_copy()
-
-    def take_open_checkpoint(self) -> None:
-        """Take a checkpoint in the code after `job.commit`, if a reason has come up. Collective."""
-        if self.checkpoints.step != self._context.step:
-            self._take_checkpoint_if_due(is_open=True)
+        if not (self.is_between_steps and self.has_stepped):
+            return
+        if self.checkpoints.step == self._context.step:
+            self._protected.memory.copy(is_wanted=True)
+        else:
+            self.checkpoints.take()
 
     def _leave_body(self) -> None:
         """Confirm an open checkpoint, because the script has come to its next step."""
@@ -645,10 +648,14 @@ class Steps:
             with self.sections.within_step(name, timeout_s):
                 yield
             return
+        num_before = self._live.num_sections
         with self.sections.after_step(name, timeout_s):
             yield
-        if not self.has_loaders:  # the script may not call `job.commit` any more in this step
-            self.take_open_checkpoint()
+        # The script may not call `job.commit` any more in this step. A rank whose section has
+        # failed does not come here.
+        is_complete = self._live.num_sections > num_before
+        if is_complete and not self.has_loaders and self.checkpoints.step != self._context.step:
+            self._take_checkpoint_if_due(is_open=True)
 
     def _follows_step(self, site: CallSite) -> bool:
         """Return whether a section stands after the newest step, in the same pass of the loop."""
@@ -662,14 +669,14 @@ class Steps:
 
     def is_in_ended_step(self, site: CallSite) -> bool:
         """Return whether a call stands in the body of a step that is counted already."""
-        return self._is_in_body or self.follows_commit(site)
+        return self._is_in_body or self.follows_commit(self.body.part_of_script(site))
 
     def _after_section(self) -> None:
         """Give the newest step its next version, and its checkpoint if it has one."""
         if self.is_between_steps or self.phase is StepPhase.BEFORE_BATCHES:
             self._live.num_sections += 1
             if self.checkpoints.step == self._context.step:
-                self.checkpoints.take(is_open=self.checkpoints.is_open)
+                self.checkpoints.take(is_open=self.checkpoints.is_open or None)
 
     # ------------------------------------------------------------ epochs
 

@@ -7,6 +7,12 @@ import pytest
 from resilient.core.loop.forecast import Forecast
 
 
+def steps_with_checkpoint(forecast, steps):
+    return [
+        step for step in steps if forecast.has_section(step) or forecast.next_step(step) == step
+    ]
+
+
 def test_nothing_is_foreseen_without_a_length_or_a_section():
     (forecast := Forecast()).expect_end(1, math.inf)
     assert forecast.next_step(1) == math.inf
@@ -46,17 +52,17 @@ def test_the_step_of_a_section_and_the_one_before_the_next_get_a_checkpoint(sect
     forecast = Forecast()
     for step, shown_step in sections:
         forecast.note_section("here", step, shown_step)
-    assert list(filter(forecast.has_section, range(expected[0], 40))) == expected
+    assert steps_with_checkpoint(forecast, range(expected[0], 40)) == expected
     assert [forecast.next_step(step + 1) for step in expected[:-1]] == expected[1:]
 
 
 def test_a_single_section_in_the_first_step_does_not_cost_a_checkpoint_in_each_step_for_ever():
     (forecast := Forecast()).note_section("here", 1, 1)
-    assert list(filter(forecast.has_section, range(1, 1000))) == [1, 2, 3, 4]
+    assert steps_with_checkpoint(forecast, range(1, 1000)) == [1, 2, 3, 4]
 
 
 def test_two_sections_keep_their_own_periods():
     forecast = Forecast()
     for place, step in ("a", 1), ("b", 75), ("a", 100), ("b", 150), ("a", 200):
         forecast.note_section(place, step, step)
-    assert list(filter(forecast.has_section, range(200, 310))) == [200, 224, 299]
+    assert steps_with_checkpoint(forecast, range(200, 310)) == [200, 224, 299]

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from sys import monitoring
 from types import CodeType
 
+from resilient.core.imports import OWN_DIRECTORY
 from resilient.core.loop.between_steps.call_sites import (
     CallSite,
     has_code_after,
@@ -38,6 +39,18 @@ class LoopBody:
         if site != self._known[0]:
             self._known = site, has_code_after(within(site, self._origin))
         return self._known[1]
+
+    @property
+    def has_commits(self) -> bool:
+        """Whether the script has called `job.commit` in this call."""
+        return bool(self._commit[1])
+
+    def part_of_script(self, site: CallSite) -> CallSite:
+        """Return a site without the frames from its outermost call into this library on."""
+        own = [code.co_filename.startswith(OWN_DIRECTORY) for code, _ in within(site, self._origin)]
+        while own and own[-1]:  # these have called the train function
+            own.pop()
+        return site[max((index + 1 for index, is_own in enumerate(own) if is_own), default=0) :]
 
     def note_commit(self, step: int, site: CallSite) -> None:
         """Note that a call of `job.commit` returns to the script."""

@@ -36,3 +36,41 @@ def test_a_large_file_of_an_abandoned_step_is_refused(launch, tmp_path):
     run = launch(option, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert run.code == 2 and f"the script reads {run.out}/run/" in run.stderr, run.text()
     assert list((tmp_path / "saved").glob("step-*")), run.text()
+
+
+AFTER_COMMIT = """
+import contextlib, os, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 30:
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if job.step == 20:
+            with contextlib.suppress(OSError), job.section("upload"):
+                if job.rank:
+                    raise OSError
+        if job.rank:
+            job.commit()
+            continue
+        job.commit()
+        if job.step == 8:
+            torch.save(model.state_dict(), "best.pt")
+    if job.rank == 0:
+        print(job.step, os.path.exists("best.pt"))
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_file_from_the_code_after_a_commit_belongs_to_that_step(launch, launcher):
+    """The ranks also commit at different places, and only one handles an error of a section."""
+    fault = "--inject=kill:rank=1,step=8,at=after-step"
+    run = launch(fault, script=launcher.script(AFTER_COMMIT), num_ranks=2).wait()
+    assert (run.code, run.stdout) == (0, "30 True\n"), run.text()
+    assert run.plans()[1].resume_point.step == 8, run.text()
