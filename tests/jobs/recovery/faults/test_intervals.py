@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.jobs.recovery.harness import assert_few_steps_repeated
+
 SCRIPT = Path(__file__).with_name("interval_script.py")
 EVERY_TEN = "--memory-checkpoint-every=10"
 slow = pytest.mark.slow
@@ -58,8 +60,8 @@ def test_a_fault_returns_to_the_newest_copy(start, assert_right, arguments):
     faults = "kill:rank=1,step=29", "kill:rank=0,step=47,at=after-step", "raise:rank=1,step=76"
     run = start(EVERY_TEN, *(f"--inject={fault}" for fault in faults), arguments=arguments).wait()
     assert_right(run, *arguments)
-    assert all(old < step for old, step in zip(resumed(run), (29, 47, 76), strict=True))
-    assert all(step >= old - 10 for step, old in zip(resumed(run), (29, 47, 76), strict=True))
+    assert_few_steps_repeated(run, 29, 47, 76, at_most=10)
+    assert resumed(run) != [29, 47, 76], "each step has had a checkpoint"
 
 
 @pytest.mark.any_device

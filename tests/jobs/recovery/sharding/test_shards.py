@@ -70,7 +70,8 @@ def test_limits_on_the_size_and_on_the_number_of_files_do_no_harm(launch, whole)
     limits = {"RLIMIT_FSIZE": str(100 << 30), "RLIMIT_NOFILE": "256"}
     faults, copies = ("kill:middle:0:9", "kill:before:1:12"), "--memory-checkpoint-every=8"
     run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=copies, env=limits)
-    assert [point["step"] for point in resume_points_of(run)] == [8, 8]
+    first, second = (point["step"] for point in resume_points_of(run))
+    assert first == 8 and second in (11, 12)  # the steps near a fault have checkpoints
     assert min(map(int, (run.out / "open-files").read_text().split())) > 256
 
 

@@ -2,7 +2,7 @@
 
 `--stop PLACE` sends SIGTERM to all processes of the job, as Slurm does. Both ranks then wait
 there until they have heard of it. With "unheard", rank 0 waits before its optimizer, and rank 1 at
-its vote. With "script", rank 0 calls `job.stop()`, and rank 1 is late for the vote.
+its vote. With "script", rank 0 calls `job.stop()`, and rank 1 ends this step late.
 """
 
 import argparse
@@ -92,6 +92,8 @@ def main(job: resilient.Job) -> None:
             if (job.generation, job.step) == (0, ARGS.kill_parent):
                 wait_for_both("kill")
                 kill_parent()
+            if job.step > ARGS.step:
+                (ARGS.out / "waits").touch()  # in the backward pass, if there was no vote
             reach(job, "batch")
             model(x).square().mean().backward()
             reach(job, "backward", *["unheard"] * (1 - job.rank))
