@@ -405,7 +405,7 @@ def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
     return resume
 
 
-@mistake((failover, "resume"), seed=142)
+@mistake((failover, "resume"), seed=587)
 def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know which slots are excluded."""
     return _forgets(records=NodeRecords())(*arguments, **keywords)
@@ -602,7 +602,7 @@ def does_not_wait_for_sources(right: Callable[..., Wait | None], *_: Any) -> Non
     """The job gives up an unreachable node, although this node has the only copy of the state."""
 
 
-@mistake((waits, "for_orphans"), seed=93)
+@mistake((waits, "for_orphans"), seed=852)
 def does_not_wait_for_orphans(right: Callable[..., Wait | None], *_: Any) -> None:
     """No node of the last generation answers. The job takes all of them for dead."""
 
@@ -618,7 +618,7 @@ def loses_nodes_in_silence(
     draft.set(nodes={node: num for node, num in draft.state.nodes.items() if node != event.node})
 
 
-@mistake((JobState, "is_current"), seed=15, nodes=SEVERAL)
+@mistake((JobState, "is_current"), seed=75, nodes=SEVERAL)
 def hears_any_generation(right: Callable[..., bool], state: JobState, generation: int) -> bool:
     """A report about an older generation counts for the current one."""
     return True
@@ -685,7 +685,7 @@ def asks_for_nodes_on_a_single_one(right: Callable[..., Ending], *arguments: Any
     return replace(right(*arguments), outcome=Outcome.NODE_LOST)
 
 
-@mistake((recovery, "_without_state"), seed=4, nodes=(3,))
+@mistake((recovery, "_without_state"), seed=39, memory_steps=4, nodes=(3,))
 def asks_for_nodes_without_a_state(right: Callable[..., Ending], state: JobState, held: Any) -> Any:
     """A job on several nodes that has lost its state ends with exit code 68, and not with 70."""
     ended = right(state, held)
@@ -839,13 +839,13 @@ def stops_without_the_memory_checkpoint(right: Callable[..., Any], state: JobSta
     return right(state, ())
 
 
-@mistake((last_write, "_may_be_newer_elsewhere"), seed=299, **_DISK)
+@mistake((last_write, "_may_be_newer_elsewhere"), seed=188, **_DISK)
 def stops_without_the_absent_nodes(right: Callable[..., bool], *_: Any) -> bool:
     """A stop claims that the newest step is on disk, although all ranks are cut off."""
     return False
 
 
-@mistake((stop_requests, "pause"), seed=7, **_DISK)
+@mistake((stop_requests, "pause"), seed=198, **_DISK)
 def aborts_at_a_signal(
     right: Callable[..., None], draft: DecisionDraft, reason: str, by_s: float, **_: bool
 ) -> None:

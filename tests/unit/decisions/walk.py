@@ -66,7 +66,6 @@ class Walk:
 
     Attributes:
         told: the events on their way to the coordinator, by time.
-        finished: the last step that each rank of the plan has finished, once it has told this.
     """
 
     seed: int
@@ -77,7 +76,6 @@ class Walk:
     count: int = 0
     plan: Plan | None = None
     published: Plan | None = None
-    finished: dict[Worker, int] = field(default_factory=dict)
     stalled_s: float | None = None
     disk: int | None = None
     trace: list[str] = field(default_factory=list)
@@ -226,7 +224,8 @@ class Walk:
             assert plan.resume_point.step == self.state.durable_step == self.disk
             assert newest is None or newest < plan.resume_point.step
         else:
-            assert newest is None and self.state.committed_step == 0
+            assert newest is None and self.disk is None, "begins again after a checkpoint"
+            assert plan.in_new_processes or self.state.committed_step == 0
 
     # ------------------------------------------------------------ effects
 
