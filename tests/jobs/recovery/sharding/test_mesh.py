@@ -375,7 +375,7 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
 ):
     """A replica writes the shard instead. Without one, the job writes its memory checkpoint."""
     options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
-    options += "--memory-checkpoint-every=3"
+    options += ("--memory-checkpoint-every=3",)
     toy = f"drain:before:0:4 await-drain:before:1:4 {kind}:persist_last:1:FROM"
     job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy)
     code = job.wait()
@@ -469,7 +469,7 @@ def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, 
     ranks = range(mesh[0] * mesh[1] * mesh[2])
     toy = f"{kills(ranks, 7)} {kills(ranks, 7).replace('before', 'after')}"
     out = tmp_path / "out"
-    options = "--memory-checkpoint-every=3"
+    options = ("--memory-checkpoint-every=3",)
     job = alone(launcher, out, mesh, parallel, *options, TOY=toy, NOISE="1")
     assert job.wait() == 0, job.stderr
     first, *later = resume_points(job)

@@ -19,10 +19,10 @@ SCRIPT = Path(__file__).with_name("rank_shards_script.py")
 ROUNDING = 1e-12  # the order of a sum depends on the number of ranks
 
 
-def run_job(launch, arguments: str, *options: str, num_ranks: int = 2, code: int = 0) -> Run:
+def run_job(launch, arguments: str, *options: str, num_ranks: int = 2) -> Run:
     job = launch(*options, script=SCRIPT, arguments=arguments.split(), num_ranks=num_ranks)
     run = job.wait()
-    assert run.code == code, run.text()
+    assert run.code == 0, run.text()
     return run
 
 
@@ -62,9 +62,10 @@ def test_a_later_comparison_finds_a_difference(launch) -> None:
 
 
 @pytest.mark.slow
-def test_a_job_that_cannot_go_back_does_not_give_a_rank_the_values_of_another(launch) -> None:
-    run = run_job(launch, "late", "--memory-checkpoint-every=0", *kills("rank=1,step=3"), code=2)
-    assert "own values" in run.stderr, run.text()
+def test_a_job_without_copies_does_not_give_a_rank_the_values_of_another(launch) -> None:
+    run = run_job(launch, "late", "--memory-checkpoint-every=0", *kills("rank=1,step=3"))
+    assert "the training begins again" in run.stderr, run.text()
+    assert_models(run, expected("late"))
 
 
 @pytest.mark.parametrize("kind", [slow("owner"), slow("stateless")])
