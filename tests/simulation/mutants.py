@@ -140,6 +140,7 @@ class Mutant:
         drawn = plain_settings(seed, num_nodes)
         # A job that may train on fewer ranks meets more faults before it ends.
         config = replace(drawn.config, min_world_size=drawn.config.min_world_size or 1)
+        config = replace(config, makes_copies=self.memory_steps > 0)
         chosen = dataclasses.replace(
             drawn,
             config=config,
@@ -266,14 +267,14 @@ def never_fences_itself(
     return state, [], reason
 
 
-@mistake((node_rules, "is_lease_ending"), seed=106)
+@mistake((node_rules, "is_lease_ending"), seed=222, nodes=(2,), memory_steps=1)
 def fences_too_late(right: _OfNode, state: NodeState, now_s: float) -> bool:
     """The node stops after the end of its lease, and not before it."""
     ends_s = state.lease.ends_s
     return ends_s is not None and now_s >= ends_s + state.config.fence_margin_s
 
 
-@mistake((node_rules, "is_alone"), seed=106)
+@mistake((node_rules, "is_alone"), seed=222, nodes=(2,), memory_steps=1)
 def waits_for_peers_it_has_not(right: _OfNode, state: NodeState) -> bool:
     """A node that trains alone waits for a failed collective before it stops."""
     return False
@@ -833,7 +834,7 @@ def pauses_until_the_end(
         draft.update(LastWrite, retry_s=draft.state[LastWrite].by_s)
 
 
-@mistake((last_write, "_last_step"), seed=7, memory_steps=4, **_DISK)
+@mistake((last_write, "_last_step"), seed=187, nodes=(1,), memory_steps=4, **_DISK)
 def stops_without_the_memory_checkpoint(right: Callable[..., Any], state: JobState, _: Any) -> Any:
     """If the ranks die during a stop, the job does not write the memory checkpoint."""
     return right(state, ())
@@ -853,13 +854,13 @@ def aborts_at_a_signal(
     right(draft, reason, draft.now_s)
 
 
-@mistake((last_write, "_num_lost_steps"), seed=34, memory_steps=4, **_DISK)
+@mistake((last_write, "_num_lost_steps"), seed=187, nodes=(1,), memory_steps=4, **_DISK)
 def hides_the_lost_steps(right: Callable[..., int], state: JobState) -> int:
     """A stop that has only written a memory checkpoint does not say what it has lost."""
     return 0
 
 
-@mistake((node_stop, "_has_unsaved_step"), seed=6, **_DISK)
+@mistake((node_stop, "_has_unsaved_step"), seed=188, **_DISK)
 def a_node_claims_an_unsaved_step(right: Callable[..., bool], state: NodeState) -> bool:
     """A node that stops without a leader claims that its newest step is on disk."""
     return False
@@ -1105,7 +1106,7 @@ def rolls_back_without_a_limit(right: Callable[..., Any], draft: Any, verdict: A
     return right(draft, verdict)
 
 
-@mistake((NanPrecautions, "skipped_from"), seed=283, family="roll-backs")
+@mistake((NanPrecautions, "skipped_from"), seed=31, family="roll-backs")
 def takes_any_state_for_rolled_back(right: Any, precautions: Precautions, step: int) -> Any:
     """A restored state claims to have skipped all steps that the plan skips."""
     return right(precautions, 0)
@@ -1119,7 +1120,7 @@ def keeps_the_poisoned_state(right: Callable[..., None], draft: DecisionDraft) -
     """After an anomaly, the job continues with the state that its ranks have."""
 
 
-@mistake((last_write, "note_written"), seed=67, family="nan")
+@mistake((last_write, "note_written"), seed=409, family="nan")
 def writes_poison_again(right: Callable[..., None], draft: DecisionDraft, event: Persisted) -> None:
     """The job takes a poisoned last step for an error of the storage."""
     right(draft, replace(event, poison=None))

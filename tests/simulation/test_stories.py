@@ -253,6 +253,12 @@ def a_returned_node_counts_only_for_the_minimum(patch: pytest.MonkeyPatch) -> No
     patch.setattr(recovery, "_unstarted", lambda state: ())
 
 
+@story(Outcome.DONE)
+def the_step_that_was_saved_for_a_verification_is_damaged(patch: pytest.MonkeyPatch) -> None:
+    """The check counts on its memory checkpoint, which the repeated steps have discarded."""
+    patch.setattr(Checks, "_is_discarded", lambda checks, copy: False)
+
+
 # ---------------------------------------------------------------- broken machines
 
 

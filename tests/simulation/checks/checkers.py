@@ -427,7 +427,15 @@ class Checks:
     def continued(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
         """Return the states in these copies that the job must not lose: those of `_whole`, unless
         records are lost."""
-        return list(filter(self.cluster.records.is_usable, self._whole(copies, base)))
+        kept = [its for its in copies if not self._is_discarded(its)]
+        return list(filter(self.cluster.records.is_usable, self._whole(kept, base)))
+
+    def _is_discarded(self, copy: SimulatedCopy) -> bool:
+        """Return whether a later plan has gone back behind this copy. It stays discarded, even if
+        the job then reads the same state from the disk."""
+        step = self.cluster.lineage.steps[copy.content]
+        later = (plan for plan in self.plans.values() if plan.generation > copy.generation)
+        return any(plan.resume_point.step < step for plan in later)
 
     def _whole(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
         """Return the states that are in the history of the job, and of which these copies have all
