@@ -834,7 +834,7 @@ def pauses_until_the_end(
         draft.update(LastWrite, retry_s=draft.state[LastWrite].by_s)
 
 
-@mistake((last_write, "_last_step"), seed=187, nodes=(1,), memory_steps=4, **_DISK)
+@mistake((last_write, "_last_step"), seed=187, nodes=(1,), memory_steps=4, has_disk=True)
 def stops_without_the_memory_checkpoint(right: Callable[..., Any], state: JobState, _: Any) -> Any:
     """If the ranks die during a stop, the job does not write the memory checkpoint."""
     return right(state, ())
@@ -854,7 +854,7 @@ def aborts_at_a_signal(
     right(draft, reason, draft.now_s)
 
 
-@mistake((last_write, "_num_lost_steps"), seed=187, nodes=(1,), memory_steps=4, **_DISK)
+@mistake((last_write, "_num_lost_steps"), seed=187, nodes=(1,), memory_steps=4, has_disk=True)
 def hides_the_lost_steps(right: Callable[..., int], state: JobState) -> int:
     """A stop that has only written a memory checkpoint does not say what it has lost."""
     return 0

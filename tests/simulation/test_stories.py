@@ -46,6 +46,7 @@ from resilient_run.ext.storage.node_policy import (
     WatchedWriters,
 )
 from tests.simulation import story as stories
+from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.mutants import resume_too_early
