@@ -437,7 +437,7 @@ def new_leader_reads_no_orders(
     return right(config, replace(inputs, newest_worker=-1), now_s)
 
 
-@mistake((failover, "resume"), seed=71)
+@mistake((failover, "resume"), seed=59, nodes=(2, 3))
 def new_leader_reads_no_reports(
     right: Callable[..., failover.Resumed], config: Any, inputs: Any, now_s: float
 ) -> failover.Resumed:
@@ -797,7 +797,7 @@ def mixes_sections(right: Callable[..., Any], held: Iterator[Group]) -> Any:
 # ---------------------------------------------------------------- lost records
 
 
-@mistake((failures, "_give_up_step"), seed=7, family="records")
+@mistake((failures, "_give_up_step"), seed=176, family="records")
 def looks_for_lost_records_again(right: Callable[..., None], *_: Any) -> None:
     """The job continues from the same step after it has heard that records are lost."""
 
