@@ -527,7 +527,7 @@ def never_starts_a_replacement(
     return dataclasses.replace(right(state, **keywords), to_start=())
 
 
-@mistake((membership, "_take"), seed=212)
+@mistake((membership, "_take"), seed=173, nodes=(1, 2))
 def takes_who_is_not_ready(
     right: Callable[..., Any], extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool
 ) -> Worker | None:
@@ -726,7 +726,7 @@ def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: 
     return [((0, 0), held) for _, held in right(state, chosen)]
 
 
-@mistake((next_members, "memory_checkpoints_for"), seed=297, memory_steps=4)
+@mistake((next_members, "memory_checkpoints_for"), seed=222, nodes=(2,), memory_steps=1)
 def uses_an_abandoned_memory_checkpoint(
     right: _InMemory, state: JobState, chosen: Membership
 ) -> Any:
@@ -1023,7 +1023,7 @@ def blames_the_fastest_node(right: Callable[..., bool], state: JobState) -> bool
     return False
 
 
-@mistake((trials, "deciding_step"), seed=71, has_machines=True)
+@mistake((trials, "deciding_step"), seed=2, has_machines=True)
 def never_hears_that_the_step_is_passed(right: Callable[..., int], state: JobState) -> int:
     """A job that has returned to a checkpoint does not notice that its suspect was to blame."""
     return 0
