@@ -329,7 +329,8 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
         reason += f"; step {state.durable_step} is on disk"
     outcome = ending.outcome
     if outcome is Outcome.DRAINED and _is_cut_short(state):
-        reason += "; the steps since then will be repeated, because the last one was not finished"
+        steps = "1 step" if (num_lost := _num_lost_steps(state)) == 1 else f"{num_lost} steps"
+        reason += f"; {steps} will be repeated, because the stop had to interrupt the training"
     elif outcome is Outcome.DRAINED and (num_lost := _num_lost_steps(state)):
         steps = "1 step is" if num_lost == 1 else f"{num_lost} steps are"
         reached = _on_disk(state) + num_lost

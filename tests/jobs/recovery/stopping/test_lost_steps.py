@@ -4,6 +4,7 @@ Equal bits at the end would hide a loss, so these tests compare the steps.
 """
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -70,7 +71,8 @@ def test_a_stop_at_each_place_of_a_step_loses_nothing(start, unbroken):
 def test_a_stop_whose_time_runs_out_writes_the_memory_checkpoint_and_says_so(start):
     run = start("--stop=stuck --step=18", "--shutdown-timeout=12").wait()
     assert run.code == 75 and 10 <= (step := step_on_disk(run)) <= 18, run.text()
-    assert f"step {step} is on disk; the steps since then will be repeated" in run.stderr
+    assert f"step {step} is on disk" in run.stderr, run.text()
+    assert step == 18 or re.search(f"; {18 - step} steps? will be repeated", run.stderr), run.text()
 
 
 @pytest.mark.slow
