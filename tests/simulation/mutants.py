@@ -412,7 +412,7 @@ def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.
     return _forgets(records=NodeRecords())(*arguments, **keywords)
 
 
-@mistake((failover, "resume"), seed=123)
+@mistake((failover, "resume"), seed=222, nodes=(2,), memory_steps=1)
 def new_leader_forgets_what_was_abandoned(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know from which steps older generations continued."""
     return _forgets(resumed_from=())(*arguments, **keywords)

@@ -328,6 +328,8 @@ class Checks:
         for worker, process in self.cluster.living():
             if worker in members or not self._can_give(process):
                 continue
+            if worker in self.outcome_checks.to_be_killed:  # `on_kill` has judged this order
+                continue
             is_settled = self._is_settled(process)
             known = known + (self._offer(process) if is_settled else heard.get(worker, []))
             step = self.newest(known, base)
