@@ -277,6 +277,11 @@ class MemoryCheckpoints:
         self._cost_s = seconds
 
     @_locked
+    def set_sizes(self, sizes: Mapping[int, int]) -> None:
+        """Note the bytes of each shard of this rank, for a copy that precedes `report`."""
+        self._slots.set_sizes(sizes)
+
+    @_locked
     def report(self, step: int, sizes: Mapping[int, int]) -> Readiness:
         """Return what the other ranks must know, and enlarge the slots if they are too small.
 

@@ -117,6 +117,8 @@ class CopySlots:
         """Return the slots that could take a copy. If there is none, the next ones are larger."""
         task = self._role.tasks[shard]
         slots = task.slots_for(is_durable=is_durable)
+        if is_durable:  # `prepare` follows, and would drop the copy in a smaller slot
+            num_bytes = max(num_bytes, self._sizes[shard])
         if is_durable and not self._fitting(slots, num_bytes):
             self._reserve_durable(task, num_bytes)
         if not (found := self._fitting(slots, num_bytes)):
@@ -244,10 +246,12 @@ class CopySlots:
             return f"this node has more than {MAX_SHARDS} shards"
         if self._lacks_addresses(slots, num_bytes):
             return f"`ulimit -v` leaves no room for copies of {num_bytes >> 20} MiB"
+        # A slot that is large enough may already have the copy of this step for the disk.
+        small = sorted(set(slots) - self._fitting(slots, num_bytes))
         num_bytes += _SPARE_BYTES
         try:
-            self._unmap(slots)
-            for slot in slots:
+            self._unmap(small)
+            for slot in small:
                 data = self._memory.reserve(slot, num_bytes)
                 mapped = MappedSlot(data, self._memory.num_clears(slot))
                 mapped.prepare()

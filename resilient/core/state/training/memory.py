@@ -98,17 +98,15 @@ class MemorySaver:
         checkpoints, live = self._checkpoints, self._live
         if checkpoints is None or live.checkpoint is None:
             return
-        snapshot, step = live.checkpoint.snapshot, live.checkpoint.step
+        step = live.checkpoint.step
         if not self._context.may_copy(step):
             return
         if self.step == step and self._is_replaced:
             self._begin_all()
         elif self.step == step and live.placement.num_shards == 1 and not live.is_copied:
             self.step = -1  # with shards, a fault could leave only some with the new version
-        shards = [placement.shard for placement in live.placements]
         while checkpoints.is_due(step) or (is_wanted and self.is_on and self.step != step):
-            sizes = {shard: estimate_bytes(live.share_of(snapshot, shard)) for shard in shards}
-            words = self._context.reduce(checkpoints.report(step, sizes), Readiness.combine)
+            words = self._context.reduce(checkpoints.report(step, self._sizes()), Readiness.combine)
             is_extra, is_wanted = is_wanted and self.step != step, waits
             if checkpoints.agree(step, Readiness(*words), is_extra=is_extra):
                 self.step = step
@@ -116,6 +114,13 @@ class MemorySaver:
             elif waits or checkpoints.is_due(step):
                 self._context.progress()
                 time.sleep(POLL_S)
+
+    def _sizes(self) -> dict[int, int]:
+        """Return the bytes of each shard of this rank."""
+        live = self._live
+        assert live.checkpoint is not None
+        snapshot, shards = live.checkpoint.snapshot, (one.shard for one in live.placements)
+        return {shard: estimate_bytes(live.share_of(snapshot, shard)) for shard in shards}
 
     def _begin_all(self) -> None:
         assert self._checkpoints is not None
@@ -134,6 +139,8 @@ class MemorySaver:
             return []
         if requests and checkpoint.is_confirmed and not (self._is_restoring or checkpoint.verify()):
             return []
+        if any(requests.values()) and self.is_on:
+            checkpoints.set_sizes(self._sizes())
         labels, begun = live.labels_of(checkpoint.snapshot, "memory"), []
         for shard, request in requests.items():
             part = live.part_to_store(shard)
