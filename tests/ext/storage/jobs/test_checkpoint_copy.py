@@ -328,30 +328,30 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
         f"--checkpoint-dir={tmp_path}/disk",
         f"--checkpoint-copy-to=file://{tmp_path}/bucket",
     ]
-    job = at_gate(launch, *options, "--checkpoint-every=7", "--memory-checkpoint-every=4")
+    job = at_gate(launch, *options, "--checkpoint-every=7", "--memory-checkpoint-every=3", step=13)
 
     def show(*command: str) -> str:
         assert tools.main([*command, str(job.out / "logs")]) == 0
         return capsys.readouterr().out
 
-    copies = {"memory": 8, "disk": 7, "bucket": 7}
+    copies = {"memory": 12, "disk": 7, "bucket": 7}
     job.wait_until(
         lambda: job.process.ask_status("copies")["copies"] == copies, "all copies are complete"
     )
     expected = (
-        "latest step in each copy: memory 8, disk 7, bucket 7\n"
-        "  if a rank dies: 2 steps back (memory)\n"
-        "  if all ranks die: 2 steps back (memory)\n"
-        "  if all nodes are lost: 3 steps back (disk)\n"
-        "  if the disk is lost, too: 3 steps back (bucket)\n"
+        "latest step in each copy: memory 12, disk 7, bucket 7\n"
+        "  if a rank dies: 1 step back (memory)\n"
+        "  if all ranks die: 1 step back (memory)\n"
+        "  if all nodes are lost: 6 steps back (disk)\n"
+        "  if the disk is lost, too: 6 steps back (bucket)\n"
     )
     for command in ("status", "report"):
-        assert expected in (shown := show(command)) and "running: 10 steps" in shown, shown
+        assert expected in (shown := show(command)) and "running: 13 steps" in shown, shown
     for pid in job.process.pids().values():
         os.kill(pid, signal.SIGKILL)
     job.wait_until(lambda: job.process.ask_status()["generation"] > 0, "the recovery")
     assert job.process.ask_status("copies")["copies"] == copies
     assert_same_state(open_gate(job), unbroken())
-    assert "2 steps repeated, from step 8 on" in show("report")
+    assert "1 step repeated, from step 12 on" in show("report")
     assert "latest step on disk: 20\nlatest step in the bucket: 20\n" in show("report")
     assert not read_journal(find_journal(str(job.out / "logs"))).damaged_lines
