@@ -17,7 +17,7 @@ from resilient.core.data.beside.passes import _CycledPass
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.state.small_state.rng import set_seed
 from resilient.errors import ConfigError, Interrupted
-from tests.components.loop.test_steps import BEGINNING, Process
+from tests.components.loop.test_steps import BEGINNING, Process, checkpoint_each_step
 
 NUM_EPOCHS, NUM_STEPS = 3, 7
 
@@ -187,6 +187,7 @@ def run(form: Any, faults: Any, *, rebuild: bool = True, is_noisy: bool = True, 
             optimizer = torch.optim.SGD(model.parameters())
             many, few = (job.loader(one, rebuild=rebuild) for one in make())
             job.protect(model=model, optimizer=optimizer, many=many, few=few)
+            checkpoint_each_step(job)
             form(job.epochs(NUM_EPOCHS), many, few, step)
         point = ResumePoint.in_memory(fault or 0, (0,))
     return found

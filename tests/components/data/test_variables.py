@@ -19,7 +19,7 @@ from resilient.core.data.samples import checksum_of_samples
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.state.small_state.rng import set_seed
 from resilient.errors import ConfigError, Interrupted
-from tests.components.loop.test_steps import BEGINNING, Process
+from tests.components.loop.test_steps import BEGINNING, Process, checkpoint_each_step
 
 FAULTS = 2, 4, 6, 9  # each of the three epochs has four steps
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}
@@ -75,6 +75,7 @@ class Training:
         process, point, found = Process(), BEGINNING, []
         for fault in *faults, None:
             with contextlib.suppress(Interrupted), process.enter(point) as self.job:
+                checkpoint_each_step(self.job)
                 found.extend(self._call(self.job, fault))
             point = ResumePoint.in_memory(fault or 0, (0,))
         assert len(found) == 12

@@ -64,6 +64,11 @@ class Process:
         return [its.step for its in self.context.protected.state_copies()]
 
 
+def checkpoint_each_step(job: resilient.Job) -> None:
+    """Act like `--commits all`, so that a test can continue from any step."""
+    job._call.steps.checkpoints.is_due = lambda step: True
+
+
 def begin_training(job: resilient.Job, model: nn.Module) -> torch.optim.Optimizer:
     """Protect the model, and commit the first step, which always waits for all ranks."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

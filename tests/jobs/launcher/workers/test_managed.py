@@ -219,8 +219,9 @@ def test_everybody_dies(launch: Launcher) -> None:
         os.kill(pid, signal.SIGSTOP)  # so that none of them can still commit
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    assert run.wait() == 70, run.stderr
-    assert "no copy" in run.stderr
+    assert [line["step"] for line in wait_started(run, 1, 2).values()] == [0, 0]
+    (launch.base / "finish").touch()
+    assert run.wait() == 0 and "the training begins again" in run.stderr, run.stderr
 
 
 @pytest.mark.parametrize("num_spares", [0, 1])
