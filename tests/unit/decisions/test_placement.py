@@ -698,6 +698,8 @@ def test_whatever_happens_every_place_is_filled_and_nothing_is_lost_without_need
         world.out(step, held)
         if world.state.phase is Phase.COLLECTING:
             world.later(config.rendezvous_timeout_s)
+        if world.plan is not before and world.plan.resume_point.kind is ResumeKind.INITIAL:
+            break  # a shard is lost, and these nodes have no memory checkpoints
         if world.plan is not before:
             assert world.plan.resume_point.step == step
 

@@ -602,9 +602,9 @@ class Restoration:
         """Return the ranks that give each shard, with the labels of their copies."""
         if not (held := self._held):
             raise CheckpointMissing(
-                f"the state of step {step} was written after its commit. If the train function has "
-                "changed it before job.protect(): create modules with job.build(), and initialise "
-                "them in its factory",
+                f"the state of step {step} was written after its checkpoint. If the train function "
+                "has changed it before job.protect(): create modules with job.build(), and "
+                "initialise them in its factory",
                 step=step,
             )
         if (choice := choose_copies(held)) is None:
