@@ -9,7 +9,7 @@ import math
 from collections.abc import Hashable
 
 _MAX_MISSES = 4
-"""A section that has stayed away for so many periods is taken not to come again."""
+"""A section that has not run for this many of its periods is assumed not to run again."""
 
 
 class Forecast:
