@@ -41,6 +41,7 @@ else:
 
 
 _USUAL_MAX_SLOTS = 16
+_calls: set[str] = set()  # the names of the train functions that this process has called
 
 
 @overload
@@ -122,17 +123,15 @@ class _Options:
 
 
 def _decorate(options: _Options, fn: Callable[..., Any]) -> Callable[..., Any]:
-    calls: list[None] = []
-
     @functools.wraps(fn)
     def main(*args: Any, **kwargs: Any) -> Any:
         children.check_guard()
-        calls.append(None)
+        _calls.add(fn.__name__)
         script_call = _ScriptCall(fn, args, kwargs, options)
         return script_call.run(sys._getframe(1))
 
     if fn.__module__ == "__main__":
-        atexit.register(_warn_if_not_called, fn, calls)
+        atexit.register(_warn_if_not_called, fn)
     return main
 
 
@@ -258,10 +257,10 @@ def _sequence_of_trainings() -> TrainingSequence | None:
     return jobs.SEQUENCE
 
 
-def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
-    """Warn at exit if the script never calls the train function."""
+def _warn_if_not_called(fn: Callable[..., Any]) -> None:
+    """Warn at exit if the script has called no train function, and never names this one."""
     path = fn.__code__.co_filename
-    if calls or os.environ.get("RANK", "0") != "0" or not os.path.isfile(path):
+    if _calls or os.environ.get("RANK", "0") != "0" or not os.path.isfile(path):
         return
     with open(path, errors="replace") as file:
         num_uses = len(re.findall(rf"\b{fn.__name__}\b", file.read()))

@@ -203,6 +203,14 @@ def test_a_mistake_on_several_ranks_is_named_once(launch: Launcher, name: str) -
     assert re.search(r"script\.py:\d+", line), line
 
 
+def test_a_script_may_choose_one_of_its_train_functions_by_name(launch: Launcher) -> None:
+    script = "import resilient\n" + "@resilient.train\ndef {}(job): print('called')\n" * 2
+    launch.script(script.format("first", "second") + "globals()['FIRST'.lower()]()\n")
+    run = launch("script.py")
+    assert run.wait() == 0 and "called" in run.stdout, run.stderr
+    assert "never called" not in run.stderr, run.stderr
+
+
 def test_a_parameter_without_a_gradient_ends_the_job_as_under_torchrun(launch: Launcher) -> None:
     """A new DDP module accepts one such step, so each recovery would make one wrong step."""
     text = MANAGED.replace("and job.rank == 1: STEP", ": model.module.bias.requires_grad_(False)")
