@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from resilient_run.core.hash_seed import with_hash_seed
 from tests.support import clock, reach
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -52,7 +53,7 @@ def start_server() -> subprocess.Popen[bytes]:
             stdin=subprocess.DEVNULL,
             pass_fds=[listener.fileno()],
             env={
-                **os.environ,
+                **with_hash_seed(os.environ),
                 "PYTHONPATH": os.pathsep.join(filter(None, path)),
                 "OMP_NUM_THREADS": "1",
             },

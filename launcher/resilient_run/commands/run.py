@@ -42,6 +42,7 @@ from resilient_run.commands.cuda_check import check_cuda
 from resilient_run.core.decisions.cluster.hang_detector import Limits
 from resilient_run.core.durations import EXAMPLES, seconds_in
 from resilient_run.core.exit_codes import EXIT_CODES, CannotBegin
+from resilient_run.core.hash_seed import restart_with_hash_seed
 from resilient_run.core.network import nccl_files
 from resilient_run.core.network.nccl_variables import retry_s
 from resilient_run.core.network.ports import LOOPBACK
@@ -67,7 +68,13 @@ PROGRAM_RUNNER = "resilient.api.program"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Return the exit code. In a worker, this is the exit code of the user's script."""
+    """Return the exit code. In a worker, this is the exit code of the user's script.
+
+    Args:
+        argv: the arguments of a caller that keeps its process, and thus its hash seed.
+    """
+    if argv is None:
+        restart_with_hash_seed()
     if os.getpid() == 1:
         # The kernel drops a signal to process 1 that has no handler, and the imports take seconds.
         signal.signal(signal.SIGTERM, lambda signum, frame: os._exit(128 + signum))

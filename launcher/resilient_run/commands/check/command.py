@@ -37,6 +37,7 @@ from resilient_run.commands.check.compare import (
     noise_of,
     samples_of,
 )
+from resilient_run.core.hash_seed import with_hash_seed
 from resilient_run.ext.services.specs import is_list
 from resilient_run.values import positive_time_s
 
@@ -481,6 +482,7 @@ def execute(
     timeout_s: float,
 ) -> int | None:
     """Run a launcher, and return its exit code. Return None if it has not ended in time."""
+    environment = with_hash_seed(environment)  # the run under torchrun needs the same one
     if module == "resilient_run":
         variables = {os.fsencode(name): os.fsencode(text) for name, text in environment.items()}
         words = list(map(os.fsencode, arguments))

@@ -1,8 +1,8 @@
 """Forks the launchers of a check from one process, so that they need not import torch again.
 
-The imports take longer than a short run. But forks share the seeds that Python and NumPy draw at
-their start, such as that of `hash`. So the check calls `close` before each run that must show
-whether a script depends on these. The next run then gets a new server.
+The imports take longer than a short run. But forks share the seeds that libraries such as NumPy
+draw when they are imported. So the check calls `close` before each run that must show whether a
+script depends on these. The next run then gets a new server.
 """
 
 import gc
@@ -18,6 +18,7 @@ import msgspec
 
 from resilient.core.imports import import_all
 from resilient.core.system_calls import pidfd_open
+from resilient_run.core.hash_seed import with_hash_seed
 
 
 class RunRequest(msgspec.Struct, frozen=True):
@@ -39,7 +40,8 @@ def run(request: RunRequest, timeout_s: float) -> int | None:
         ours, theirs = connection.Pipe()
         with theirs:
             command = [sys.executable, "-m", __name__, str(theirs.fileno())]
-            _server = subprocess.Popen(command, stdin=DEVNULL, pass_fds=[theirs.fileno()]), ours
+            variables, fds = with_hash_seed(os.environ), [theirs.fileno()]
+            _server = subprocess.Popen(command, stdin=DEVNULL, pass_fds=fds, env=variables), ours
     (process, channel), code = _server, None
     try:
         channel.send_bytes(msgspec.msgpack.encode(request))

@@ -300,3 +300,34 @@ def test_arguments_of_the_script_may_look_like_abbreviations_of_our_options() ->
     arguments = ["--checkpoint", "a.pt", "--n", "1", "--log=x", "--r", "--spares", "7"]
     parsed = run_command.make_parser().parse_args(["--standal", "train.py", *arguments])
     assert parsed.standalone and parsed.training_script_args == arguments
+
+
+HASHES = """
+import os, subprocess, sys
+code = "print(hash('ash'), flush=True)"
+exec(code)
+subprocess.run([sys.executable, "-c", code])  # like a data worker that is spawned
+print(open("/proc/self/comm").read(), end="")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("given", ["", "7"], ids=["default", "given"])
+def test_each_process_has_the_same_hash_seed_in_each_start(tmp_path: Path, given: str) -> None:
+    """By its own command, because only a new interpreter takes a seed."""
+    (tmp_path / "script.py").write_text(HASHES)
+    program = tmp_path / "resilient-run"
+    program.write_text(
+        f"#!{sys.executable}\nfrom resilient_run.commands.run import main\nraise SystemExit(main())"
+    )
+    program.chmod(0o755)
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}"}
+
+    def output(seed: str, *command: str | Path) -> list[str]:
+        variables = environment | {"PYTHONHASHSEED": seed}
+        done = commands.run(command, env=variables, cwd=tmp_path, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.split()
+
+    *expected, _ = output(given or "0", sys.executable, "script.py")
+    assert output(given, program, "--log-dir=logs", "script.py") == [*expected, "resilient-run"]
