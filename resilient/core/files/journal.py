@@ -1,13 +1,11 @@
 """Stores what the ranks of a node have done to the script's files, so that it outlives them.
 
-Both classes write to the temporary directory of the node. If its disk is full, a later process
+The journal is in the temporary directory of the node. If its disk is full, a later process
 knows less, but the training goes on.
 """
 
 import enum
-import hashlib
 import os
-import shutil
 import stat
 import time
 from contextlib import suppress
@@ -18,9 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import Version
-
-MAX_COPY_BYTES, MAX_TOTAL_BYTES, MAX_COPIES = 16 << 20, 64 << 20, 1024
-"""The limits of `ReadCopies`: for one file, and for all files of a rank."""
 
 _MAX_OBSOLETE_LINES = 1000
 
@@ -135,53 +130,3 @@ def _apply(change: Change, changes: dict[str, Change]) -> None:
         change = replace(change, created=old.created and min(old.created, change.version))
     if change.kind is not Kind.DELETED or change.created != change.version:
         changes[change.path] = change
-
-
-class ReadCopies:
-    """Copies of the small files that one rank has read in its newest steps."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._copies: dict[Path, Stamp] = {}  # with the stamp of the original; the oldest first
-        with suppress(OSError):
-            stamps = {copy: stamp_of(str(copy)) for copy in directory.iterdir()}
-            self._copies = dict(sorted(stamps.items(), key=lambda item: item[1].modified_ns))
-        self._renewed: set[Path] = set()  # an older copy may be of an abandoned step
-
-    def find(self, path: str, version: Version) -> str | None:
-        """Return the copy of a file as the step after this version has first read it, or None."""
-        if (copy := self._name(path, version)) not in self._copies:
-            return None
-        self._renewed.add(copy)  # the step may write the file, and read it once more
-        return str(copy)
-
-    def keep(self, path: str, stamp: Stamp, version: Version) -> None:
-        """Copy a file that the step after this version is about to read."""
-        if (copy := self._name(path, version)) in self._renewed:
-            return
-        self._drop(copy)
-        if stamp.size > MAX_COPY_BYTES:
-            return
-        self._directory.mkdir(exist_ok=True)
-        if twin := next((other for other, its in self._copies.items() if its == stamp), None):
-            os.link(twin, copy)
-        else:
-            os.replace(shutil.copyfile(path, self._directory / "unfinished"), copy)
-        self._copies[copy] = stamp
-        self._renewed.add(copy)
-        while len(self._copies) > MAX_COPIES or self._num_bytes() > MAX_TOTAL_BYTES:
-            self._drop(next(iter(self._copies)))
-
-    def _num_bytes(self) -> int:
-        return sum(stamp.size for stamp in set(self._copies.values()))
-
-    def _drop(self, copy: Path) -> None:
-        self._renewed.discard(copy)
-        if self._copies.pop(copy, None) is not None:
-            copy.unlink(missing_ok=True)
-
-    def _name(self, path: str, version: Version) -> Path:
-        """The suffix stays, because a loader may choose the format by it."""
-        digest = hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
-        name = f"{version.step}-{version.num_sections}-{digest}{Path(path).suffix}"
-        return self._directory / name

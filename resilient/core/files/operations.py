@@ -163,7 +163,7 @@ def notify[Result](method: Callable[..., Result], *files: Any, **options: bool) 
     _thread.is_notifying = True
     try:
         paths = [os.path.abspath(os.fsdecode(file)) for file in files]
-        return None if all(map(_is_ignored, paths)) else method(*paths, **options)
+        return None if paths and all(map(_is_ignored, paths)) else method(*paths, **options)
     except ResilientError:
         raise
     except OSError, TypeError, ValueError:

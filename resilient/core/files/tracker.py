@@ -5,17 +5,19 @@ have done. A repeated step could load the best weights of a later one, or delete
 
 1. A step that replaces or deletes a file, or reads one that was written during the training, asks
    for a checkpoint. Slow steps get it at once. Fast ones get it a few steps later.
-2. Each change goes to the journal of the node first. After a return, the ranks therefore know the
-   files of the abandoned steps. Such a file is good again as soon as anyone has written it.
-3. Until then, a step that reads it gets a copy of what it has read the first time. Only small files
-   have copies, but a large model has slow steps. A file that did not exist at the checkpoint seems
-   to be missing, unless it is a note from the step that has failed. Any other read ends the job.
+2. After a return, the ranks find the files of the abandoned steps. The journal of the node has each
+   change that Python has reported. The log of reads and the checkpoint show any other change of a
+   file that they know; see reads.py and known.py. Such a file is good again as soon as anyone has
+   written it.
+3. Until then, a step that reads it gets a copy of its earlier content. Only small files have
+   copies, but a large model has slow steps. A file that did not exist at the checkpoint seems to
+   be missing, unless it is a note from the step that has failed. Any other read ends the job.
 4. Code that runs again may repeat its deletions, its renames and its `mkdir`.
 
 **The files themselves are never rolled back.** They may be the user's only weights, and the job may
 end before it has written them again.
 
-Only changes by the thread of the train function count, because no other one belongs to a step. A
+The journal has only the thread of the train function, because no other one belongs to a step. A
 dataset may fill a cache, and reads too many files to copy them. So only its reads are checked.
 """
 
@@ -24,6 +26,7 @@ import functools
 import io
 import math
 import os
+import shlex
 import shutil
 import threading
 from collections.abc import Callable, Iterable
@@ -35,8 +38,10 @@ from typing import Any, NoReturn, Protocol
 from msgspec.structs import replace
 
 from resilient.core.files import operations
-from resilient.core.files.journal import MISSING, Change, Journal, Kind, ReadCopies, Stamp, stamp_of
+from resilient.core.files.journal import MISSING, Change, Journal, Kind, Stamp, stamp_of
+from resilient.core.files.known import Difference, KnownFiles
 from resilient.core.files.operations import Origin, notify
+from resilient.core.files.reads import ReadLog
 from resilient.core.patches import around, patch
 from resilient.core.protocol.model import Version
 from resilient.core.stderr import say
@@ -50,6 +55,9 @@ _PAST = Version(0, -1)
 
 _OVERWRITTEN = Version(1 << 62)
 """The version of a file of the loop that a repeated setup has replaced. No step has its content."""
+
+_UNKNOWN = Version(1 << 61)
+"""The version of a change that no journal has."""
 
 ROUTINE_STEPS = 100
 """A file that the script uses routinely asks for a checkpoint only once in so many steps."""
@@ -67,6 +75,9 @@ class Loop(Protocol):
     def repeats_code(self) -> bool:
         """Return whether the restored state already includes the code that runs now."""
 
+    def follows_record(self) -> bool:
+        """Return whether a checkpoint whose record is made already may include the current code."""
+
     def refuse(self, error: ConfigError) -> None:
         """Raise the error, in such a way that the script cannot swallow it."""
 
@@ -80,6 +91,7 @@ class FileTracker:
     """Follows the file operations of one rank in one call of the train function.
 
     Attributes:
+        known: see `record`. Set it before the steps begin.
         wanted_step: this rank wants a checkpoint of this step, or of a later one.
         verified_step: the job repeats the steps before this one only to verify them. They skip
             their saves, so their files stay, and no read of these is refused.
@@ -96,12 +108,14 @@ class FileTracker:
         self.wanted_step, self.verified_step = -1, 0
         self._loop, self._directory = loop, directory
         self._journal = Journal(directory, generation, local_rank)
-        self._copies = ReadCopies(directory / f"reads-{rank}")
+        self._reads = ReadLog(directory / f"reads-{rank}")
+        self.known = KnownFiles()
         self._thread = os.getpid(), threading.get_ident()
         self._restored: Version | None = None  # None: the setup runs
         self._began_ns = 0  # the time of the first step on this node
         self._earlier = dict(self._journal.changes)  # those that this call has not repeated yet
         self._abandoned: dict[Stamp, Change] = {}
+        self._differences: dict[Stamp, Difference] = {}
         self._uses: dict[object, tuple[float, float]] = {}  # the last steps of a use and a wish
         self._named: set[str] = set()
         self._created: list[str] = []  # in the step in progress
@@ -142,9 +156,16 @@ class FileTracker:
         self._journal.take_over(changes)
         return found
 
-    def begin_steps(self, restored: Version, changes: Iterable[Change]) -> None:
-        """End the setup. `changes`: the results of `go_back` on all nodes."""
-        self._restored = restored
+    def begin_steps(
+        self, restored: Version, changes: Iterable[Change], differences: Iterable[Difference]
+    ) -> None:
+        """End the setup.
+
+        Args:
+            changes: the results of `go_back` on all nodes.
+            differences: between the files and the restored checkpoint, as all ranks know it.
+        """
+        is_changed, self._restored = self._reads.go_back(restored), restored
         with suppress(OSError):
             (marker := self._directory / "began").open("a").close()
             self._began_ns = marker.stat().st_mtime_ns
@@ -156,10 +177,26 @@ class FileTracker:
             self._earlier[change.path] = change
             if change.abandoned not in (None, MISSING):
                 self._abandoned[change.abandoned] = change
+        for difference in sorted(
+            differences, key=lambda one: (one.known.is_own, one.known.modified_ns)
+        ):
+            if difference.stamp != MISSING:
+                self._differences[difference.stamp] = difference  # the last writer knows best
+            elif difference.is_abandoned:
+                deletion = Change(difference.known.path, Kind.DELETED, _UNKNOWN, abandoned=MISSING)
+                self._earlier.setdefault(deletion.path, deletion)
+        for known, stamp, is_abandoned in self._differences.values():
+            if is_abandoned:
+                change = Change(known.path, Kind.WRITTEN, _UNKNOWN, abandoned=stamp)
+                self._abandoned.setdefault(stamp, change)
         if self._earlier:
             _patch_renames()
             patch(os, "mkdir", around(self._mkdir), until=self._patches)
-        if any(change.abandoned for change in self._earlier.values()):
+        if (
+            is_changed
+            or self._abandoned
+            or any(change.abandoned for change in self._earlier.values())
+        ):
             for owner in builtins, io:
                 patch(owner, "open", around(self._open), until=self._patches)
             for name in "exists", "isfile":
@@ -171,6 +208,10 @@ class FileTracker:
             if (change := self._journal.changes.get(self._created.pop())) is not None:
                 self._journal.add(replace(change, is_unfinished=False))
 
+    def record(self) -> bytes:
+        """Return what a checkpoint keeps of the files of this rank."""
+        return notify(self.known.dump) or b""
+
     def close(self) -> None:
         operations.listener = None
         self._patches.close()
@@ -178,33 +219,57 @@ class FileTracker:
     # ------------------------------------------------------------ reads
 
     def read(self, path: str, *, may_redirect: bool) -> str | None:
-        if self._restored is None:  # the checks of the setup verify what it has read
-            return None
+        if self._restored is None or path.startswith(f"{self._directory}/"):
+            return None  # the checks of the setup verify what it has read
         change = self._abandoned_change(path)
-        if change is None and os.stat(path).st_ctime_ns < self._began_ns:
+        is_old = change is None and os.stat(path).st_ctime_ns < self._began_ns
+        if is_old and not (self._differences and stamp_of(path) in self._differences):
             return None
         if (origin := self._origin()) is Origin.RUNTIME:
             return None
-        version = self._loop.version()
-        if change is None:
-            if origin is Origin.SCRIPT and (stamp := stamp_of(path)) != MISSING:
-                is_text = _is_small_text(path)
-                self._want_checkpoint(("read", is_text), is_routine=is_text)
-                self._copies.keep(path, stamp, version)
+        version, stamp = self._loop.version(), stamp_of(path)
+        if change is None and (origin is not Origin.SCRIPT or stamp == MISSING):
             return None
-        if may_redirect and origin is Origin.SCRIPT and (copy := self._copies.find(path, version)):
+        if change is None and not self._reads.has_read_other(path, stamp, version):
+            self._note_read(path, stamp, version)
+            return None
+        if may_redirect and origin is Origin.SCRIPT and (copy := self._copy(path, stamp, version)):
             self._want_checkpoint(("read", False), is_routine=False)
             return copy
+        change = change or Change(path, Kind.WRITTEN, _UNKNOWN, abandoned=stamp)
         if self._is_verified(change) or (change.abandoned == MISSING and self._is_new(change)):
             return None
         self._refuse(path, change, origin)
+
+    def _note_read(self, path: str, stamp: Stamp, version: Version) -> None:
+        if stamp in self._differences:  # nothing shows who has changed it
+            self._say(path, "has a newer time than at the checkpoint, and is read as it is")
+        is_text = _is_small_text(path)
+        self._want_checkpoint(("read", is_text), is_routine=is_text)
+        self.known.note_read(path)
+        self._reads.add(path, stamp, version)
+
+    def _copy(self, path: str, stamp: Stamp, version: Version) -> str | None:
+        """Return a file with the content that a path has had at this version, or None."""
+        if (copy := self._reads.find(path, version)) or stamp not in self._differences:
+            return copy
+        known = self._differences[stamp].known
+        if known.path != path or known.content is None:
+            return None
+        self._say(path, "is read with its content at the checkpoint, until it is written again")
+        return self._reads.copy_with(path, known.content)
+
+    def _say(self, path: str, text: str) -> None:
+        if path not in self._named:
+            self._named.add(path)
+            say(f"{path} {text}")
 
     def _abandoned_change(self, path: str) -> Change | None:
         """Return the abandoned change that has left a file as it is now, or None."""
         change = self._earlier.get(path)
         if change is not None and change.abandoned == MISSING and not os.path.lexists(path):
             # The file of another program, such as a flag, may come and go at any time.
-            is_own = change.created or self._copies.find(path, self._loop.version())
+            is_own = change.created or self._reads.find(path, self._loop.version())
             return change if is_own and self._loop.version() <= change.version else None
         change = self._abandoned.get(stamp_of(path)) if self._abandoned else None
         has_passed = change and self._is_verified(change) and change.version < self._loop.version()
@@ -222,14 +287,22 @@ class FileTracker:
         verb = "deleted" if change.abandoned == MISSING else "written"
         cause = f"step {change.version.step} had already {verb} this file"
         cure = "Give each save a name of its own, and delete a file only when no step needs it"
-        if change.version == _OVERWRITTEN:
+        restart = "A new start reads the file as it finds it, so first put the right one there"
+        if difference := self._differences.get(change.abandoned or MISSING):
+            time_s = "{}.{:09d}".format(*divmod(difference.known.modified_ns, 10**9))
+            restart = (
+                "To continue, put the earlier file there, or accept this one with "
+                f"`touch -m -d @{time_s} {shlex.quote(path)}`"
+            )
+        if change.version == _UNKNOWN:
+            cause = "this file had already been replaced"
+        elif change.version == _OVERWRITTEN:
             cause = f"the repeated setup has {verb} this file"
             cure = "Let the setup do so only `if job.step == 0`"
         text = (
             f"the script reads {path} in step {self._loop.version().step}, but {cause} when the "
             f"job went back to step {self._restored.step}, and there is no copy of its earlier "
-            f"content. {cure}, or keep the content in a protected object. A new start reads the "
-            "file as it finds it, so first put the right one there"
+            f"content. {cure}, or keep the content in a protected object. {restart}"
         )
         if self._is_new(change):
             raise AbsentFileError(text)
@@ -253,16 +326,11 @@ class FileTracker:
             return None
         if change.is_unfinished and _is_small_text(path):
             # A script that crashes on purpose, or avoids what has failed, relies on such a note.
-            self._name_note(change)
+            self._say(path, f"exists, because the interrupted step {change.version.step} left it")
             return None
         if self._is_new(change):
             return False
-        return True if self._copies.find(path, self._loop.version()) else None
-
-    def _name_note(self, change: Change) -> None:
-        if change.path not in self._named:
-            self._named.add(change.path)
-            say(f"{change.path} exists, because the interrupted step {change.version.step} left it")
+        return True if self._reads.find(path, self._loop.version()) else None
 
     # ------------------------------------------------------------ changes
 
@@ -334,6 +402,7 @@ class FileTracker:
         if is_same_step:
             for inner in _tree(target):
                 os.utime(inner, follow_symlinks=False)  # so all ranks see that it is good again
+                self.known.note_change(inner, is_own=not self._loop.follows_record(), replaces=True)
         return True
 
     def _mkdir(self, below: Any, path: Any, *args: Any, **kwargs: Any) -> None:
@@ -373,8 +442,11 @@ class FileTracker:
                 version = _OVERWRITTEN
         else:
             version = self._loop.version()
-            if exists and not (is_temporary or self._is_temporary(path)):
+            if destroys := exists and not (is_temporary or self._is_temporary(path)):
                 self._want_checkpoint(path, is_routine=_is_small_text(path))
+            if moved is None and kind in (Kind.WRITTEN, Kind.DELETED):
+                is_own = not self._loop.follows_record()
+                self.known.note_change(path, is_own=is_own, replaces=destroys)
         self._earlier.pop(path, None)
         created, abandoned = None if exists else version, moved.abandoned if moved else None
         is_unfinished = kind is Kind.WRITTEN and (not exists or path in self._created)

@@ -2,11 +2,13 @@
 
 import sys
 from pathlib import Path
+from types import GenericAlias
 
 import torch.distributed as dist
 
 from resilient.core.devices.generation import GenerationContext
-from resilient.core.files.journal import Change
+from resilient.core.files.journal import Change, Stamp
+from resilient.core.files.known import Difference, KnownFiles
 from resilient.core.files.tracker import FileTracker
 from resilient.core.loop.between_steps.call_sites import site_of
 from resilient.core.loop.context import ProcessContext
@@ -44,9 +46,8 @@ class ScriptFiles(CallExtension):
             rank=place.rank,
             local_rank=place.local_rank,
         )
-        tracker.begin_set_up(
-            self._of_all_nodes(tracker.directories_of_set_up()) if place.generation else ()
-        )
+        made = self._of_all(tracker.directories_of_set_up(), Change) if place.generation else ()
+        tracker.begin_set_up(made)
 
     def begin_training(self, objects: Objects) -> None:
         if (tracker := self._tracker) is None:
@@ -54,7 +55,11 @@ class ScriptFiles(CallExtension):
         restored = Version(self._context.step, self._context.protected.live.num_sections)
         tracker.verified_step = self.verified_step
         changes = tracker.go_back(restored) if self._place.local_rank == 0 else []
-        tracker.begin_steps(restored, self._of_all_nodes(changes))
+        changes = sorted(self._of_all(changes, Change), key=lambda change: change.time_ns)
+        rank_state = self._context.protected.rank_state
+        tracker.known = known = KnownFiles(rank_state.files)
+        tracker.begin_steps(restored, changes, self._differences(known) if restored.step else ())
+        rank_state.before_record.append(lambda: setattr(rank_state, "files", tracker.record()))
         memory, wishes = self._context.protected.memory, self._steps.checkpoints.wishes
         wishes.append(lambda: tracker.wanted_step > memory.step and memory.is_on)
 
@@ -62,12 +67,19 @@ class ScriptFiles(CallExtension):
         if self._tracker is not None:
             self._tracker.end_step()
 
-    def _of_all_nodes(self, changes: list[Change]) -> list[Change]:
-        """Return the changes that any rank has passed, the newest last. Collective."""
-        if self._place.has_peers and backend_of(dist.group.WORLD, "cpu") is not None:
-            found = gather_merged(encode(changes), None)
-            changes = [change for data in found for change in decode(data, list[Change])]
-        return sorted(changes, key=lambda change: change.time_ns)
+    def _differences(self, known: KnownFiles) -> list[Difference]:
+        """Return the files that no rank has known in their present state. Collective."""
+        if not (found := self._of_all(known.differences(), Difference)):
+            return []
+        seen = set(self._of_all([one.stamp for one in found if known.has_seen(one)], Stamp))
+        return [one for one in found if one.stamp not in seen]
+
+    def _of_all[Item](self, items: list[Item], kind: type[Item]) -> list[Item]:
+        """Return the items that any rank has passed. Collective."""
+        if not self._place.has_peers or backend_of(dist.group.WORLD, "cpu") is None:
+            return items
+        lists = gather_merged(encode(items), None)
+        return [item for data in lists for item in decode(data, GenericAlias(list, kind))]
 
     def close(self) -> None:
         if self._tracker is not None:
@@ -88,6 +100,11 @@ class ScriptFiles(CallExtension):
         if self._steps.has_loaders:
             return self._epochs.repeats_code
         return not self._steps.has_stepped  # nothing shows where such a loop begins
+
+    def follows_record(self) -> bool:
+        if self._steps.has_loaders or self._steps.sections.is_running:
+            return False
+        return self._steps.is_in_ended_step(site_of(sys._getframe()))
 
     def refuse(self, error: ConfigError) -> None:
         self._steps.leave_with(error)

@@ -4,6 +4,7 @@ import json
 import os
 import pickle
 import shutil
+import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -14,7 +15,8 @@ import pytest
 import safetensors.torch
 import torch
 
-from resilient.core.files import journal
+from resilient.core.files import journal, reads
+from resilient.core.files.known import MAX_FILES, KnownFiles
 from resilient.core.files.tracker import ROUTINE_STEPS, SET_UP, FileTracker
 from resilient.core.protocol.model import Version
 from resilient.errors import ConfigError
@@ -26,6 +28,7 @@ class Rank:
     def __init__(self, directory: Path) -> None:
         self._directory, self._generation = directory, -1
         self.step, self.is_repeating = 0, False
+        self._records: dict[int, bytes] = {}
 
     def begin(self, step: int = 0, set_up: Callable[[], object] = list, verified: int = 0) -> None:
         if self._generation >= 0:
@@ -38,7 +41,13 @@ class Rank:
         self.tracker.begin_set_up(())
         set_up()
         self.step, self.tracker.verified_step = step, verified
-        self.tracker.begin_steps(Version(step), self.tracker.go_back(Version(step)))
+        self.tracker.known = known = KnownFiles(self._records.get(step, b""))
+        changes = self.tracker.go_back(Version(step))
+        self.tracker.begin_steps(Version(step), changes, known.differences())
+
+    def begin_on_new_node(self, step: int) -> None:
+        self._directory = self._directory.with_name(f"node-{self._generation}")
+        self.begin(step)
 
     def run(self, steps: range, body: Callable[[int], object]) -> list[int]:
         """Return the steps that have asked for a checkpoint."""
@@ -46,6 +55,7 @@ class Rank:
         for self.step in steps:
             body(self.step)
             self.tracker.end_step()
+            self._records[self.step + 1] = self.tracker.record()
             wishes += [self.step] * (self.tracker.wanted_step == self.step + 1)
         return wishes
 
@@ -54,6 +64,9 @@ class Rank:
 
     def repeats_code(self) -> bool:
         return self.is_repeating
+
+    def follows_record(self) -> bool:
+        return False
 
     def refuse(self, error: ConfigError) -> None:
         raise error
@@ -70,7 +83,8 @@ def rank(tmp_path, monkeypatch) -> Iterator[Rank]:
 
 @pytest.fixture
 def no_copies(monkeypatch):
-    monkeypatch.setattr(journal, "MAX_COPY_BYTES", 0)
+    monkeypatch.setattr(reads, "MAX_COPY_BYTES", 0)
+    monkeypatch.setattr("resilient.core.files.known.MAX_CONTENT_BYTES", 0)
 
 
 def in_thread(function: Callable[[], object]) -> None:
@@ -141,13 +155,104 @@ def test_a_file_without_a_copy_is_refused_until_it_is_written_again(rank, name, 
 @pytest.mark.parametrize(("limit", "first"), [(1 << 20, 0), (0, 20)])
 def test_a_verification_keeps_the_files_of_its_steps(rank, monkeypatch, limit, first):
     """It skips the save of step 20."""
-    monkeypatch.setattr(journal, "MAX_COPY_BYTES", limit)
+    monkeypatch.setattr(reads, "MAX_COPY_BYTES", limit)
+    monkeypatch.setattr("resilient.core.files.known.MAX_CONTENT_BYTES", limit)
     rank.run(range(25), body := back_to_best("torch", seen := []))
     rank.begin(5, verified=25)
     rank.run(range(10, 40, 20), body)
     rank.begin(25)
     rank.run(range(30, 31), body)
     assert seen == [0, first, 20, 20]
+
+
+def save_large(number: int, path: str) -> None:
+    torch.save(torch.full([100_000], number), path)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_the_checkpoint_has_a_small_file_that_a_lost_node_has_replaced(rank, name):
+    rank.run(range(45), body := back_to_best(name, seen := []))
+    for _ in range(2):
+        rank.begin_on_new_node(25)
+        rank.run(range(25, 35), body)
+    rank.run(range(35, 55), body)
+    assert seen == [0, 20, 20, 20, 40]
+
+
+def test_a_large_file_that_a_lost_node_has_replaced_is_refused_until_it_is_accepted(rank):
+    rank.run(range(1), lambda _: (save_large(0, "best.pt"), torch.load("best.pt")))
+    rank.run(range(1, 2), lambda _: [Path(f"{i}.png").touch() for i in range(MAX_FILES)])
+    rank.run(range(2, 4), lambda step: step == 3 and save_large(step, "best.pt"))
+    for step in 2, 3:  # the checkpoints after the recovery know the file, too
+        rank.begin_on_new_node(step)
+        with pytest.raises(ConfigError, match="had already been replaced") as raised:
+            torch.load("best.pt")
+        rank.run(range(step, step + 1), lambda _: Path("other").touch())
+    subprocess.run(str(raised.value).split("`")[1], shell=True, check=True)
+    rank.begin_on_new_node(2)
+    assert torch.load("best.pt")[0] == 3
+
+
+def test_a_new_start_reads_copied_files_logs_and_the_files_of_others(rank, capfd):
+    def body(_: int) -> None:
+        save_large(0, "best.pt")
+        Path("log").write_text("first")
+        Path("old").touch()
+        Path("orders").read_text()
+
+    in_thread(lambda: Path("orders").write_text("first"))
+    rank.run(range(1), body)
+    rank.tracker.close()
+    for name in "log", "orders", "flag":
+        with open(name, "a") as file:
+            file.write(" second")
+    os.remove("old")
+    for name in "best.pt", "orders":
+        os.utime(name, (1, 1))
+    rank.begin_on_new_node(1)
+    assert torch.load("best.pt")[0] == 0 and Path("flag").read_text() == " second"
+    assert Path("log").read_text() == Path("orders").read_text() == "first second"
+    assert "orders has a newer time than at the checkpoint" in capfd.readouterr().err
+    os.remove("old")  # an abandoned step may have deleted it
+
+
+def with_unknown_writer(seen: list[str]) -> Callable[[int], None]:
+    def body(step: int) -> None:
+        if step % 20 == 0:
+            subprocess.run(f"echo {step:0{step + 1}} > new; mv new best", shell=True, check=True)
+        elif step % 20 == 10:
+            seen.extend(Path("best").read_text() for _ in range(2))
+
+    return body
+
+
+def test_a_repeated_step_reads_the_same_although_another_process_has_written_the_file(rank):
+    rank.run(range(25), body := with_unknown_writer(seen := []))
+    for _ in range(2):
+        rank.begin(5)
+        rank.run(range(5, 25), body)
+    rank.run(range(25, 35), body)
+    assert list(map(int, seen)) == [0] * 6 + [20] * 2
+
+
+def test_a_large_file_of_another_process_is_refused_until_it_is_written_again(rank, no_copies):
+    rank.run(range(35), body := with_unknown_writer(seen := []))
+    rank.begin(5)
+    with pytest.raises(ConfigError, match="best in step 10, but this file had already been"):
+        rank.run(range(5, 15), body)
+    rank.begin(15)
+    rank.run(range(15, 25), body)
+    rank.begin(25)  # step 30 has read the file of an abandoned step 20
+    rank.run(range(25, 35), body)
+    assert list(map(int, seen)) == [0] * 2 + [20] * 4
+
+
+def test_a_repeated_step_does_not_wait_for_ever_for_another_program(rank):
+    in_thread(lambda: Path("server").write_text("busy"))
+    assert Path("server").read_text() == "busy"
+    in_thread(lambda: Path("server").write_text("ready"))
+    rank.begin(0)
+    assert [Path("server").read_text() for _ in range(2)] == ["busy", "ready"]
 
 
 def count(step: int) -> None:
@@ -168,7 +273,7 @@ def test_a_status_file_stays_right_without_a_checkpoint_in_each_step(rank, resto
 
 
 def test_a_status_file_does_not_fill_the_disk(rank, tmp_path, monkeypatch):
-    monkeypatch.setattr(journal, "MAX_COPIES", 10)
+    monkeypatch.setattr(reads, "MAX_READS", 10)
     monkeypatch.setattr(journal, "_MAX_OBSOLETE_LINES", 10)
     rank.run(range(100), count)
     assert len(os.listdir(tmp_path / "node/reads-0")) == 10

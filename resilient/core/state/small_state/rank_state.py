@@ -93,7 +93,8 @@ class RankState:
     Attributes:
         epoch_start, of_loaders, early_hooks: go into the next records. They are replaced, and
             never changed.
-        before_record: functions that bring `of_loaders` up to date.
+        files: see `RankRecord`.
+        before_record: functions that bring `of_loaders` and `files` up to date.
         flag, was_flagged: a function that `settle` calls, and whether it was true on any rank.
 
     Args:
@@ -112,6 +113,7 @@ class RankState:
     ) -> None:
         self.epoch_start: EpochStart | None = None
         self.of_loaders: Values = {}
+        self.files = b""
         self.before_record: list[Callable[[], None]] = []
         self.early_hooks: tuple[str, ...] = ()
         self.flag: Callable[[], bool] = bool
@@ -202,6 +204,7 @@ class RankState:
             rank=self._rank,
             generation=self._generation,
             of_loaders=self.of_loaders,
+            files=self.files,
             early_hooks=self.early_hooks,
         )
 
@@ -213,7 +216,7 @@ class RankState:
     def begin(self, step: int = 0) -> None:
         """Take the current values as those of the first step."""
         self._comparison.differing, self.epoch_start = frozenset(), None
-        self.of_loaders = {}
+        self.of_loaders, self.files = {}, b""
         self._store(step, self._record_of(self.fields.first))
 
     def _store(self, step: int, record: RankRecord) -> None:
@@ -377,7 +380,7 @@ class RankState:
             start = start and replace(start, values=start.values | lacking)
             record = replace(record, values=record.values | lacking, epoch_start=start)
         self.fields.write(record.values, snapshot)
-        self.epoch_start = record.epoch_start
+        self.epoch_start, self.files = record.epoch_start, record.files
         self.of_loaders, self.early_hooks = record.of_loaders, record.early_hooks
         record = replace(
             record,

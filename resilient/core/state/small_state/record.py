@@ -70,6 +70,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
             Earlier releases have also kept that of the version before.
         early_hooks: the paths at which the script has changed the hooks between `job.protect` and
             its first checkpoint. The next call must do so again.
+        files: the files that the script has used on this rank; see files/known.py.
     """
 
     generators: Generators = Generators()
@@ -83,6 +84,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     of_loaders: Values = {}
     digests: tuple[StateDigest, ...] = ()
     early_hooks: tuple[str, ...] = ()
+    files: bytes = b""
 
 
 class Outline(msgspec.Struct, frozen=True, array_like=True):

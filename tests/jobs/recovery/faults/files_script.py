@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.core.files import journal
+from resilient.core.files import known, reads
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -27,7 +27,7 @@ ARGS = parser.parse_args()
 RUN, NUM_STEPS = ARGS.out / "run", 120
 
 if ARGS.large:
-    journal.MAX_COPY_BYTES = 0
+    reads.MAX_COPY_BYTES = known.MAX_CONTENT_BYTES = 0
 
 
 def reach(job, step, place):

@@ -38,6 +38,51 @@ def test_a_large_file_of_an_abandoned_step_is_refused(launch, tmp_path):
     assert list((tmp_path / "saved").glob("step-*")), run.text()
 
 
+BACK_TO_BEST = """
+import os, sys, torch, resilient
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    loader = job.loader(torch.randn(160, 2), 2)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        for x in loader:
+            model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if job.step % 10 == 7 and job.rank == 0:
+                torch.save(model.state_dict(), "best.pt")
+            if job.step % 10 == 4 and job.step > 10:
+                model.load_state_dict(torch.load("best.pt"))
+            torch.distributed.barrier()
+            if job.step == 29 and "die" in sys.argv:
+                while not os.path.exists(sys.argv[-1]):
+                    pass
+                os.kill(os.getpid(), 9)
+    if job.rank == 0:
+        print(model.module.weight.tolist())
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_new_start_does_not_read_the_files_of_the_lost_steps(launch, launcher, tmp_path):
+    """Step 24 must load the weights of step 17, which step 27 has replaced."""
+    keywords = {"script": launcher.script(BACK_TO_BEST), "num_ranks": 2}
+    expected = launch(**keywords).wait().stdout
+    options = f"--checkpoint-dir={tmp_path / 'saved'}", "--checkpoint-every=20"
+    arguments = "die", str(tmp_path / "saved/step-00000020")
+    only_disk = "--memory-checkpoint-every=0", "--max-restarts=0"
+    assert launch(*options, *only_disk, arguments=arguments, **keywords).wait().code
+    run = launch(*options, **keywords).wait()
+    assert (run.code, run.stdout) == (0, expected) and expected, run.text()
+    assert "best.pt is read with its content at the checkpoint" in run.stderr, run.text()
+
+
 AFTER_COMMIT = """
 import contextlib, os, torch, resilient
 
