@@ -147,7 +147,8 @@ class Console:
         self._tell_data(before, event, decision)
         self._tell_hang(before, decision)
         for recovery in self._summarizer.recoveries:
-            self._tell_recovered(recovery)
+            has_stepped = isinstance(event, ev.WorkerStepped) or after.generation.stepped
+            self._tell_recovered(recovery, has_stepped=has_stepped)
         self._summarizer.recoveries.clear()  # they have the tracebacks of all ranks
         for narrator in self._narrators:
             for line in narrator.tell(before, after, now_s):
@@ -254,11 +255,12 @@ class Console:
             self._told.add(FaultKind.HUNG)
             self.say(f"step {before.committed_step}: {fault_text(cause)}")
 
-    def _tell_recovered(self, recovery: Recovery) -> None:
+    def _tell_recovered(self, recovery: Recovery, *, has_stepped: bool) -> None:
         """Print how long a recovery has taken, and once, how to shorten a long set-up."""
         if recovery.total_s is None or recovery.restart:
             return
-        self.say(f"recovered in {duration(recovery.total_s)}")
+        if has_stepped:  # otherwise no step was left, and the report follows
+            self.say(f"recovered in {duration(recovery.total_s)}")
         set_up_s = recovery.phases.set_up_s or 0.0
         if set_up_s > max(_LONG_SET_UP_S, recovery.total_s / 2) and not self._has_told_set_up:
             self._has_told_set_up = True

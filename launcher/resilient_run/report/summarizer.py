@@ -197,6 +197,8 @@ class Summarizer:
         self._note(event, record)
         self._note_nodes(event, record)
         self._count_steps(event, now_s)
+        if isinstance(event, ev.WorkerFinished):
+            self._note_return(event, record)
         for effect in record.effects:
             self._apply(effect, record)
             self._note_remedy(effect)
@@ -672,11 +674,19 @@ class Summarizer:
             recovery.restored_s = record.now_s
             if event.set_up_s is not None:
                 recovery.set_up_s = event.set_up_s
-        elif isinstance(event, ev.WorkerStepped) or (
-            isinstance(event, ev.WorkerFinished) and recovery.restored_s is not None
-        ):
+        elif isinstance(event, ev.WorkerStepped):
             if recovery.attempts[-1].faults:
                 return  # another fault has occurred before this step was reported
+            self._close(record.now_s)
+
+    def _note_return(self, event: ev.WorkerFinished, record: Record) -> None:
+        """End the recovery if this rank has made a step, or if all have found no step left."""
+        recovery = self.open
+        if recovery is None or event.generation != recovery.next_generation:
+            return
+        is_last = record.phase in (Phase.COLLECTING, Phase.CLOSED)
+        is_over = is_last or event.step > (recovery.resume_step or 0)
+        if is_over and recovery.restored_s is not None and not recovery.attempts[-1].faults:
             self._close(record.now_s)
 
     def _end(self, now_s: float) -> None:

@@ -139,6 +139,22 @@ def test_a_recovery_names_its_fault_once_and_has_the_time_of_the_report(
     assert row.cost == "600 ms"
 
 
+def test_a_return_without_a_step_is_no_recovery(tmp_path: Path, capfd) -> None:
+    job, console = Job(tmp_path / "journal.jsonl", num_ranks=2, num_spares=0), Console()
+    job.on_decision = lambda *told: console.tell(*told, step=0)
+    job.start()
+    job.die(3.0, rank=1, step=5)
+    job.interrupt(3.1, 0, 5)
+    job.ready_all(3.2)
+    job.enter(3.2, joined_s=3.3, restored_s=3.4)
+    for rank, ended_s in enumerate([None, 5.0]):  # it ends only with the job
+        job.feed(4.0 + rank, ev.WorkerFinished(job.worker(rank), job.generation, 5, ()))
+        (recovery,) = summarize(read_journal(str(job.path))).recoveries
+        assert recovery.ended_s == ended_s
+    console.close()
+    assert "recovered" not in capfd.readouterr().err
+
+
 def test_each_death_of_a_recovery_is_named(tmp_path: Path, capfd) -> None:
     job, console = Job(tmp_path / "journal.jsonl", num_ranks=3, num_spares=0), Console()
     job.on_decision = lambda *told: console.tell(*told, step=0)
