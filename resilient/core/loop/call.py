@@ -357,6 +357,8 @@ class TrainCall:
         """
         steps, protected = self.steps, self.context.protected
         is_stopped = self.stopping.may_return_for_stop()
+        if not (steps.is_protected or is_stopped):
+            self._refuse_return_in_recovery()
         steps.votes.settle()
         self._result.is_returning = True
         for extension in self.extensions:
@@ -382,6 +384,21 @@ class TrainCall:
             steps.checkpoints.stop_if_due()
         steps.check()
         protected.context.first_public_step = 0  # the leader decides about this result
+
+    def _refuse_return_in_recovery(self) -> None:
+        """Raise ConfigError if a return before `job.protect` would abandon a running training.
+
+        In a first call, all ranks may rightly return. If only some do, the agent notices that the
+        others wait for them; see decisions/cluster/hang_detector.py.
+        """
+        point = self.generation_context.resume_point
+        if self.context.has_protected or (point.step and not point.is_start):
+            raise ConfigError(
+                f"rank {self.generation_context.rank} has returned from the train function before "
+                "job.protect() in a recovery, so the training cannot continue. The setup runs "
+                "again after each fault: skip a check for the files of an earlier run if "
+                "job.is_repeated"
+            )
 
     def _say_if_idle(self) -> None:
         """Say why a start from a checkpoint has made no step."""

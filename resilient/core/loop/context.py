@@ -111,7 +111,7 @@ class ProcessContext:
         extensions: the `WorkerExtension`s that are on, in the order of their hooks.
         parallel: the argument of `@resilient.train`, which also stands for `mesh=`.
         has_result: the train function has returned something else than None.
-        has_named_back_end: this process has said what it trains on, if that is its task.
+        has_protected: a call in this process has come to `job.protect`.
         metrics: writes the values of `job.log`.
         node_directory: a temporary directory that the workers of this node share, or "".
         first_random_state: state of the random number generators before the first call of the train
@@ -133,7 +133,7 @@ class ProcessContext:
     extensions: ByType = field(init=False)
     parallel: Parallel | None = None
     has_result: bool = False
-    has_named_back_end: bool = False
+    has_protected: bool = False
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     node_directory: str = ""
     first_random_state: Generators | None = None

@@ -139,9 +139,9 @@ def _check_protectable(call: TrainCall, objects: Objects, has_unnamed: bool) -> 
 def _name_back_end(call: TrainCall) -> None:
     """Say what the job trains on. A script with groups of its own has made them by now."""
     context, place = call.context, call.generation_context
-    if context.has_named_back_end or isinstance(context.client, NoAgent):
+    if context.has_protected or isinstance(context.client, NoAgent):
         return
-    context.has_named_back_end = True
+    context.has_protected = True
     if place.rank == 0:
         context.client.send(wire.TrainsOn(groups.describe(call.device)))
     if place.local_rank == 0 and place.world_size > 1 and dist.is_initialized():

@@ -620,3 +620,27 @@ def test_short_steps_with_waits_need_no_excuse() -> None:
         bench.train(A, B, num_steps=1, step_s=1.0)
     bench.train(A, B, num_steps=1, step_s=1.0)
     assert bench.wait(10.5) and not bench.num_requests
+
+
+@pytest.mark.parametrize(
+    ("activity", "waits", "is_protected", "is_reported"),
+    [
+        (d.Activity.BUILDING, True, False, True),
+        (d.Activity.RESTORING, False, False, True),
+        (d.Activity.BUILDING, False, False, False),  # it works, and needs no other rank
+        (d.Activity.RESTORING, True, True, False),  # the other rank has found no step left
+    ],
+)
+def test_a_wait_for_a_rank_that_has_returned_is_reported_soon(
+    activity: d.Activity, waits: bool, is_protected: bool, is_reported: bool
+) -> None:
+    bench = Bench(A, B)
+    bench.enter(A, activity=d.Activity.BUILDING)
+    bench.enter(B, activity=activity)
+    bench.waiting = (B,) * waits
+    bench.wait(20.0)
+    bench.set(A, activity=d.Activity.FINISHED, is_protected=is_protected)
+    bench.wait(d.DESERTED_S - 1.0)
+    assert not bench.stills, "the last collective may still end"
+    bench.wait(2.0)
+    assert [still.waiting for _, still in bench.stills] == [(B,)] * is_reported

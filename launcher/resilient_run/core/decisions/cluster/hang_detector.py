@@ -9,6 +9,9 @@ in these cases, whether it is in the set-up, in a step or in a section:
 * Another rank has waited for it as long as the process groups of the script allow.
 * It has made no progress for a time that the user has set.
 
+If a rank has returned without `job.protect`, those that wait in their set-up would wait for ever.
+Its node reports them after `DESERTED_S`, in which a last collective with that rank can end.
+
 Nothing hangs while a rank is in a debugger. Where only the runtime makes a rank wait, it may wait
 at least for the default of torch. The leader decides about the preamble (job/late_workers.py), so a
 node only reports which of its workers are stopped or debugged there.
@@ -61,6 +64,7 @@ SUSPECT_TIMEOUTS = 3.0  # a suspect may stand still for this many hang timeouts
 NUM_RECENT = 64  # number of steps from which the usual step time (the median) is computed
 PACE_FACTOR = 2.0  # report the step time if it has changed by more than this factor
 FIRST_STEP_S = 300.0
+DESERTED_S = 5.0
 REPEAT_S = FLOOR_S / 3  # the time between two reports of the same WorkersStill
 STALE_S = 5.0  # a sight of this age says nothing about a wait, because the GIL was held since
 EPSILON_S = 1e-9
@@ -108,6 +112,7 @@ class Pulse:
         section, section_timeout_s: the current section, and its own limit; 0 if there is none.
         ticks: number of optimizer steps of an unmodified script.
         is_stopped: a signal has stopped the process, or a data worker for which it waits.
+        is_protected: the process has had a protected state in this training.
     """
 
     worker: Worker
@@ -121,6 +126,7 @@ class Pulse:
     ticks: int = 0
     is_stopped: bool = False
     sight: Sight = _UNSEEN
+    is_protected: bool = True
 
 
 class LongWork(NamedTuple):
@@ -521,6 +527,7 @@ class Detector:
         waiting = [case for case in cases if case.waited_s >= case.learned_s - EPSILON_S]
         if len(waiting) < len(cases):  # then the leader could draw no conclusion
             waiting = []
+        waiting = waiting or self._deserted(cases)
         workers = tuple(case.pulse.worker for case in waiting)
         if not self._managed:
             stopped += tuple(case.pulse.worker for case in waiting if case.pulse.is_stopped)
@@ -534,6 +541,17 @@ class Detector:
         step = min((case.pulse.step for case in waiting), default=0)
         age_s = min((case.waited_s for case in waiting), default=0.0)
         return WorkersStill(self.generation, workers, step, age_s, debugged, stopped)
+
+    def _deserted(self, cases: list[_Case]) -> list[_Case]:
+        """Return the workers that wait in their set-up, although another one has returned."""
+        has_returned = any(
+            known.pulse.generation == self.generation
+            and known.pulse.activity is Activity.FINISHED
+            and not known.pulse.is_protected
+            and self.observed_s - known.moved_at_s >= DESERTED_S
+            for known in self._watched.values()
+        )
+        return list(filter(_waits_in_set_up, cases)) if has_returned and not self._closing else []
 
     def _long_work(self, cases: list[_Case]) -> LongWork | None:
         working = [case for case in cases if case.waited_s < case.learned_s / 2 <= case.stall_s]
@@ -577,6 +595,12 @@ def _moved(before: Pulse, after: Pulse) -> bool:
         or after.generation != before.generation
         or after.is_stopped != before.is_stopped
     )
+
+
+def _waits_in_set_up(case: _Case) -> bool:
+    activity, waited_s = case.pulse.activity, min(case.stall_s, case.pulse.sight.waited_s)
+    is_waiting = activity is Activity.BUILDING and waited_s >= DESERTED_S
+    return is_waiting or activity is Activity.RESTORING  # `job.protect` needs all ranks
 
 
 def _is_late(case: _Case) -> bool:

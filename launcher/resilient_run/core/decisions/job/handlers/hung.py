@@ -5,14 +5,17 @@ from collections.abc import Sequence
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import (
     SIGKILL_STATUS,
+    ErrorInfo,
     FaultKind,
     Phase,
     Status,
+    Worker,
 )
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults import stalls
 from resilient_run.core.decisions.faults.progress import count_step
 from resilient_run.core.decisions.faults.verdict import (
+    CONFIG_ERROR,
     explain,
     root_cause,
 )
@@ -70,9 +73,33 @@ def on_hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
 
 
 def on_still(draft: DecisionDraft, event: ev.WorkersStill) -> None:
+    """Handle ranks that have each been in one wait for long."""
     hung = stalls.note(draft, event)
-    if hung is not None and draft.state.phase is not Phase.STOPPING:
+    if draft.state.phase is Phase.STOPPING:
+        return
+    if (returned := _returned_early(draft, event)) is not None:
+        text = (
+            f"rank {draft.state.rank_of(returned)} has returned from the train function before "
+            "job.protect(), while other ranks wait for it. Let all ranks make this decision "
+            "together, or raise an exception"
+        )
+        draft.fault(FaultKind.RAISED, returned, event.step, error=ErrorInfo(CONFIG_ERROR, "", text))
+        abort(draft, "a rank has returned before job.protect()")
+    elif hung is not None:
         on_hung(draft, hung)
+
+
+def _returned_early(draft: DecisionDraft, event: ev.WorkersStill) -> Worker | None:
+    """Return a worker that has finished without a state, if others wait before the first step."""
+    state = draft.state
+    if not state.is_current(event.generation) or state.generation.stepped:
+        return None
+    if not draft.bits(event.waiting) & draft.inside() or stalls.is_debugged(draft):
+        return None
+    finished = (
+        (worker, state.worker(worker)) for worker in state.workers_of(state.roster.finished)
+    )
+    return next((worker for worker, known in finished if known and not known.state_copies), None)
 
 
 def on_hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
