@@ -161,26 +161,18 @@ class Trainings:
     def _find_other(self, stored: _ResultFile, rank: int, is_first_job: bool) -> ConfigError | None:
         """Go on with `begin` for a call that differs from the one of the next training."""
         call, number, settings = self._call, self.num_passed + 1, startup.read_settings()
-        # Within one start, only the process can have changed a name, as with the time of day. A
-        # different number may be that of a random search.
-        is_same_start = preamble.is_late or stored.start == settings.job_directory != ""
-        only_numbers = is_same_start or settings.adapts
         num_reachable = settings.job_number - self.num_passed if is_first_job else None
-        known = list(itertools.islice(_known_calls(number, rank), num_reachable))
-        for is_rough in False, only_numbers:
-            for num_left_out, other in enumerate(known):
-                if not call.difference_from(other, only_numbers=is_rough):
-                    self.num_passed += num_left_out
-                    if is_rough:
-                        _tell_difference(call, other, self.num_passed + 1)
-                    return None
-        # The arguments of the other ranks may follow from their place, which can change.
-        if rank == 0 or (stored.world_size == _world_size() and not is_same_start):
-            return _refusal(
-                call, number, call.difference_from(stored.call, only_numbers=only_numbers)
-            )
-        if preamble.is_late:
-            _tell_difference(call, stored.call, number)
+        known = itertools.islice(_known_calls(number, rank), num_reachable)
+        for num_left_out, other in enumerate(known):
+            if not call.difference_from(other):
+                self.num_passed += num_left_out
+                return None
+        # The arguments of the other ranks may follow from their place, which can change. So these
+        # ranks leave the comparison to rank 0, unless it has passed this call long ago.
+        is_same_start = stored.start == settings.job_directory != ""
+        has_same_place = stored.world_size == _world_size() and not is_same_start
+        if rank == 0 or preamble.is_late or has_same_place:
+            return _refusal(call, number, call.difference_from(stored.call))
         return None
 
     def refusal_at(self, step: int) -> ConfigError | None:
@@ -333,15 +325,8 @@ def _refusal(call: Call, number: int, path: str) -> ConfigError:
         )
     return ConfigError(
         f"this call of {call.name} differs in {path} from the one with which training {number} "
-        f"has finished, so the result of that training is not its own. {advice}"
-    )
-
-
-def _tell_difference(call: Call, stored: Call, number: int) -> None:
-    warn(
-        "call of a finished training",
-        f"this call of {call.name} gets the result of the finished training {number}, although it "
-        f"differs in {call.difference_from(stored)}",
+        f"has finished, so the result of that training is not its own. A name with a timestamp "
+        f"belongs in a global variable. {advice}"
     )
 
 

@@ -380,9 +380,11 @@ def test_a_start_from_the_copy_compares_the_calls(sweep, tmp_path):
 @pytest.mark.slow
 @pytest.mark.cpu_only
 @pytest.mark.parametrize("hands_on", ["values", "model"])
-def test_a_name_may_differ_in_a_recovery_and_with_consent(sweep, tmp_path, hands_on):
+def test_a_name_may_differ_only_with_consent(sweep, tmp_path, hands_on):
     run = sweep("1x4 2x4", hands_on, "pid", options=["--inject=kill:rank=0,step=2,training=2"])
-    assert run.code == 0 and "differs in about['log']" in run.stderr, run.text()
+    assert run.code == 2 and "differs in about['log']" in run.stderr, run.text()
+    shutil.rmtree(tmp_path / "state")
+    assert sweep("1x4 2x4", hands_on, "pid").code == 0
     for results in tmp_path / "state/results", tmp_path / "state/training-2/results":
         run = sweep("1x4 2x4", hands_on)
         assert run.code == 2 and f"remove {results}" in run.stderr, run.text()
