@@ -84,14 +84,12 @@ from resilient.core.torch_private.tensors import (
     flat_views,
     forward_hooks,
     is_dtensor,
-    is_flattened,
     module_dicts,
     parameters_in,
     scripted_names,
     submodules,
 )
 from resilient.errors import ConfigError
-from resilient.notices import warn
 
 STEP_COST, STEP_BYTES = 5 << 20, 5 << 18
 """The cost of the marks that each step compares in one protected object, and the bytes that it
@@ -117,7 +115,6 @@ _OF_TORCH = ("_dynamo", "_fsdp", "_ddp", "_is_", "_has_", "_local_tensor", "_spe
 _OF_SAVING = frozenset({"architectures", "dtype"})  # `save_pretrained` notes these in the config
 _OF_SAVED_MODULES = ("_weight_conversions",)  # it also changes how the names of weights were read
 
-_form_of = attrgetter("shape", "dtype")
 
 _Key = tuple[str, str]  # the path of an owner, and the name of its attribute
 
@@ -728,7 +725,6 @@ class ModuleAttributes(Attributes):
         parts = submodules(self._module).items()
         self.owners = {k: v for k, v in parts if not isinstance(v, DistributedDataParallel)}
         self._params = dict(parameters_in(self._module))
-        self._forms = list(map(_form_of, self._params.values()))
         self._seen_trained: list[bool] = []
         self._trained: dict[str, bool] = {}  # where it differs from the first value
 
@@ -801,20 +797,6 @@ class ModuleAttributes(Attributes):
                 self._changed.remove(key)
                 del values[key]
         return values
-
-    def compare_exactly(self) -> list[str]:
-        forms = list(map(_form_of, self._params.values()))
-        for path, before, now in zip(self._params, self._forms, forms, strict=True):
-            # DeepSpeed empties the parameters that it has divided, and FSDP1 makes them views.
-            is_changed = before != now and 0 not in (*before[0], *now[0])
-            if is_changed and not is_flattened(self._params[path]):
-                warn(
-                    "converted parameter",
-                    f"{self._name}.{path} has got another shape or type than the setup gives it, "
-                    "so a fault would now end the job. Convert it before job.protect()",
-                )
-        self._forms = forms
-        return super().compare_exactly()
 
     def _has_limit(self, key: _Key, value: Any) -> bool:
         return True

@@ -10,7 +10,7 @@ from collections import ChainMap
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
-from operator import or_
+from operator import attrgetter, or_
 from typing import Any
 
 import torch
@@ -47,6 +47,7 @@ from resilient.core.torch_private.tensors import (
     flat_parameters,
     init_scale,
     is_dtensor,
+    is_flattened,
     local_tensor,
     module_buffers,
     runs_step_hooks,
@@ -54,6 +55,7 @@ from resilient.core.torch_private.tensors import (
 )
 from resilient.errors import ConfigError
 
+_form_of = attrgetter("shape", "dtype")
 _REPLICATED = (LRScheduler, torch.amp.GradScaler, Protectable)
 """Objects whose state is equal on all ranks."""
 
@@ -142,6 +144,8 @@ class ProtectedObjects:
         self._find_attributes(before)
         self.entries: dict[str, Entry] = self._describe(before)
         self.ranges = ranges_in(self.objects, self._names)
+        forms = {key: _form_of(param) for key, param in self.parameters.items()}
+        self._first_forms: dict[str, Any] = forms | before._first_forms if before else forms
 
     def _describe(self, before: ProtectedObjects | None) -> dict[str, Entry]:
         params = (param for entry in self.optimizers for param in entry.params)
@@ -350,6 +354,19 @@ class ProtectedObjects:
             f"{changed[0]} was added, removed or resized after job.protect(), which a recovery "
             "cannot repeat: create all parameters before job.protect()"
         )
+
+    def check_forms(self) -> None:
+        """Raise ConfigError if a parameter would not fit the one that the set-up creates."""
+        for key, param in self.parameters.items():
+            first, now = self._first_forms[key], _form_of(param)
+            if first == now or not isinstance(param, nn.Parameter):
+                continue
+            # DeepSpeed empties the parameters that it has divided, and FSDP1 makes them views.
+            if 0 not in (*first[0], *now[0]) and not is_flattened(param):
+                raise ConfigError(
+                    f"{key} has got another shape or type after job.protect(), which a recovery "
+                    "cannot repeat: convert it before job.protect(), or convert a copy"
+                )
 
     def _check(self, tensor: Tensor, key: str) -> None:
         check_tensor(tensor, key)

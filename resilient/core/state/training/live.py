@@ -306,6 +306,8 @@ class LiveState:
             is_last: the train function has returned.
         """
         assert self.registry is not None and self.checkpoint is not None
+        if not is_last:
+            self.registry.check_forms()
         if self.num_steps <= FIRST_STEPS or self.registry.is_outdated():
             # A script may merge its adapters after the training, or assign its best weights.
             with suppress(ConfigError) if is_last else nullcontext():

@@ -294,13 +294,6 @@ def test_a_submodule_of_another_class_is_suspected(suspects):
     assert suspects == ["model.0"]
 
 
-def test_a_parameter_of_another_type_gets_a_warning(capfd):
-    rank = Rank("module")
-    rank.holder.bias.data = rank.holder.bias.data.double()
-    commit(rank.state, 4)
-    assert "x.0.bias has got another shape" in capfd.readouterr().err
-
-
 @pytest.mark.filterwarnings("ignore:.*weight_norm")
 def test_the_modules_of_torch_need_no_field_and_no_suspicion(suspects):
     layers = [nn.Linear(4, 4) for _ in range(3)]
