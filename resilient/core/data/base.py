@@ -121,10 +121,9 @@ class BaseLoader(Replicated):
     def seek(self) -> None:
         """Find the position in the current epoch, if this runs code of the script."""
 
-    def compare_data(self, has_peers: bool) -> bool:
-        """Return False if the job divides the data, but the ranks have different data. Collective.
-        The data need not be the same after a fault then."""
-        return True
+    def compare_data(self) -> None:
+        """Raise ConfigError if only the job divides the data, but the ranks have different data.
+        Call this only if there are other ranks. Collective."""
 
     def why_fixed(self) -> str:
         """Say why this loader can serve no other size, as the rest of a sentence that begins with

@@ -17,6 +17,7 @@ import functools
 import inspect
 import itertools
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -57,7 +58,7 @@ from resilient.core.gradients.batches import (
     mix,
     runs_of,
 )
-from resilient.core.state.gather import is_equal_on_all_ranks
+from resilient.core.state.gather import gather_words, is_equal_on_all_ranks
 from resilient.core.state.objects.values import dump, load
 from resilient.core.state.small_state.rng import Generators, RandomState, set_seed
 from resilient.core.transient_errors import transient_cause_of
@@ -976,12 +977,19 @@ class Indexed:
     def identity(self) -> dict[str, Any]:
         return self._identity | {SHARING: self._sharing}
 
-    def compare_data(self, has_peers: bool) -> bool:
-        """See `JobLoader.compare_data`."""
+    def has_other_data_than_peers(self) -> bool:
+        """Return whether the ranks have different data. If so, the data of all ranks together must
+        be the same after a fault. Collective."""
         own = self._identity[SAMPLES]
-        if has_peers and not is_equal_on_all_ranks(own):
-            self._identity[SAMPLES] = None
-        return self._identity[SAMPLES] is not None
+        if own is None or is_equal_on_all_ranks(own):
+            return False
+        self._identity[SAMPLES] = zlib.crc32(repr(gather_words([own], None)).encode())
+        return True
+
+    @property
+    def is_divided_by_script(self) -> bool:
+        """Whether the sampler would give each rank its own share without the job, too."""
+        return bool(self._shuffler.nums_of_replicas)
 
     def state_dict(self) -> dict[str, Any]:
         """Return one value, so that the state of the loader stays flat in a checkpoint."""
@@ -1011,7 +1019,7 @@ class Indexed:
         self._has_other_epoch = self._attributes.pop(_VARIANT, None) == _OWN_ORDER
         self._pass, self._is_restored = None, True
         self._shuffler.write(self._attributes)
-        if state[SAMPLES] is None:  # a single rank that is left has no data in common with others
+        if state[SAMPLES] is None:  # an older release has not compared data that differs by rank
             self._identity[SAMPLES] = None
 
 

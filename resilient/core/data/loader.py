@@ -223,6 +223,11 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             )
         self._hooks, self._is_size_given = context.hooks, num_replicas is not None
         self._note_changes = context.note_changes
+        # A training in which an older release has accepted different data must be able to go on.
+        self._was_never_compared = any(
+            isinstance(state, dict) and "num_taken" in state and state.get(SAMPLES, 0) is None
+            for state in context.saved.values()
+        )
         if num_replicas is None and (saved := self._saved_size(context.saved)):
             self.source.division = replace(division, global_batch_size=saved)
         self._num_taken = 0  # number of global batches of this epoch that the loop has received
@@ -623,9 +628,21 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
         tries = is_start and self._hooks.may_resize
         return self._indexed.why_fixed(tries=tries) if self._indexed is not None else ""
 
-    def compare_data(self, has_peers: bool) -> bool:
+    def compare_data(self) -> None:
         # A stream compares its batches instead.
-        return self._indexed is None or self._indexed.compare_data(has_peers)
+        if self._indexed is None or not self._indexed.has_other_data_than_peers():
+            return
+        name = self._hooks.writes.name
+        is_given = self._indexed.is_divided_by_script and type(self.sampler) is not EpochSampler
+        is_of_framework = self.is_of_framework or self.has_prepared_order
+        if not (is_given or is_of_framework or self._was_never_compared):
+            raise ConfigError(
+                f"the ranks have given {name} different data, but job.loader() divides "
+                "the data itself, so an epoch would skip or repeat samples. Pass the whole data on "
+                f"each rank, or a DataLoader of this rank's share with rebuild=False. {SAME_DATA}"
+            )
+        # The data is divided as under torchrun, but no other rank could take over a share.
+        self._hooks.keep_size(f"{name} has other data on each rank")
 
     def end_epoch(self) -> None:
         if not self._hooks.passes.end_epoch():

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from resilient.adapter import registry as adapters
 from resilient.core import on_demand
 from resilient.core.data import libraries
-from resilient.core.data.base import SAME_DATA, BaseLoader, LoaderContext
+from resilient.core.data.base import BaseLoader, LoaderContext
 from resilient.core.data.processes import FirstPasses
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.loop.batch_hooks import BatchHooks, LoaderLinks
@@ -24,7 +24,6 @@ from resilient.core.state.objects.plain import State
 from resilient.core.state.objects.walk import ATOMS
 from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError
-from resilient.notices import warn
 
 if TYPE_CHECKING:
     from resilient.core.data.libraries import library_states
@@ -156,17 +155,9 @@ class Loaders:
                 hooks.keep_size(f"{hooks.name} {why}")
 
     def compare_data(self) -> None:
-        """Say at a start if the ranks have given a protected loader different data. Collective."""
-        context, point = self._generation_context, self._generation_context.resume_point
-        says = context.rank == 0 and (point.is_start or not context.generation)
-        for hooks in self._of_set_up:
-            if hooks.protected and not hooks.loader.compare_data(context.has_peers) and says:
-                warn(
-                    "different data",
-                    f"the ranks have given {hooks.name} different data, but job.loader() divides "
-                    "the data itself, as a DistributedSampler does. So an epoch may skip or repeat "
-                    f"samples. {SAME_DATA}",
-                )
+        """Refuse data that differs between the ranks, or keep the size for it. Collective."""
+        for hooks in self.protected if self._generation_context.has_peers else ():
+            hooks.loader.compare_data()
 
     def begin_training(self) -> None:
         """Let the protected loaders go to their restored positions."""

@@ -131,7 +131,8 @@ class NewLoaders:
             ConfigError: the job has another size already, which this loader cannot serve.
         """
         self._adopted.append(hooks)
-        hooks.loader.compare_data(hooks.has_peers)
+        if hooks.has_peers:
+            hooks.loader.compare_data()
         if why := hooks.loader.why_fixed():
             if hooks.is_resized:
                 raise ConfigError(f"the job has changed its size, but the {hooks.name} {why}")

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
 
 import resilient
 from resilient.core.state.fingerprint import checksums_of
@@ -53,7 +54,7 @@ def main(job: resilient.Job, out: Path, words: list[str]) -> None:
     if "late read" in words:  # a recovery broadcasts again, but not into the state of a survivor
         net[2].weight.sum().item()
     optimizer = torch.optim.AdamW(model.parameters())
-    loader = job.loader(data, 2)
+    loader = job.loader(DataLoader(data, 2, sampler=DistributedSampler(data)))
     weights = [local_tensor(net[index].weight) for index in (0, 2, 3)]
     line = {"rank": job.rank, "pending": [bool(pending_writes(its)) for its in weights]}
     job.protect(model=model, optimizer=optimizer, loader=loader)

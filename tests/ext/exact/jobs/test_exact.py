@@ -162,7 +162,7 @@ def main(job):
     if {parallel}:
         model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    loader = job.loader(torch.randn(64, 4), 4)
+    loader = job.loader(torch.randn(64, 4, generator=torch.Generator().manual_seed(0)), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for epoch in job.epochs(max_steps=4):
         for x in loader:

@@ -93,6 +93,7 @@ import torch, resilient
 
 @resilient.train
 def main(job):
+    torch.manual_seed(0)
     model, loader = torch.nn.BatchNorm1d(2), job.loader(torch.randn(80, 2), 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     job.protect(model=model, optimizer=optimizer, loader=loader)

@@ -136,7 +136,7 @@ persist_last, DiskSaver.persist_last = DiskSaver.persist_last, die_once
 def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    loader = job.loader(torch.randn(16, 4), 4)
+    loader = job.loader(torch.randn(16, 4, generator=torch.Generator().manual_seed(0)), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for epoch in job.epochs():
         for x in loader:

@@ -451,7 +451,7 @@ import os, torch, resilient
 def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    loader = job.loader(torch.randn(40, 4), 4)
+    loader = job.loader(torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), 4)
     steps = []
     job.protect(model=model, optimizer=optimizer, loader=loader, steps=steps)
     for epoch in job.epochs(1):

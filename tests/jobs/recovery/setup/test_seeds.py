@@ -65,16 +65,19 @@ def test_the_first_random_state_belongs_to_the_rank(launch, shared_script, tmp_p
 SPLIT = """
 import os, sys, torch, resilient
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.data import DataLoader, DistributedSampler
 
 @resilient.train
 def main(job):
-    seed = [os.getpid()]  # as if it came from the clock
+    seed = [job.rank if "rank" in sys.argv else os.getpid()]  # as if it came from the clock
     if "shared" in sys.argv:
         torch.distributed.broadcast_object_list(seed)
     draw = torch.Generator().manual_seed(seed[0])
     data, _ = torch.utils.data.random_split(torch.ones(40, 4), [16, 24], draw)
     model = DDP(torch.nn.Linear(4, 1))
-    optimizer, loader = torch.optim.SGD(model.parameters()), job.loader(data, 2)
+    own = DataLoader(data, 2, sampler=DistributedSampler(data))
+    loader = job.loader(own) if "sampler" in sys.argv else job.loader(data, 2)
+    optimizer = torch.optim.SGD(model.parameters())
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(1):
         for x in loader:
@@ -91,10 +94,12 @@ main()
     ("seed", "code", "words"),
     [
         ("shared", 2, "data has other samples or another order"),
-        slow("own", 0, "the ranks have given loader different data"),
+        slow("rank", 2, "the ranks have given loader different data"),
+        slow("own sampler", 2, "data has other samples or another order"),
+        slow("rank sampler", 0, "recovered in"),
     ],
 )
 def test_another_split_of_the_data_is_noticed(launch, shared_script, seed, code, words):
     script, kill = shared_script(SPLIT), "--inject=kill:rank=0,step=2"
-    run = launch(kill, script=script, arguments=(seed,), num_ranks=2).wait()
+    run = launch(kill, script=script, arguments=tuple(seed.split()), num_ranks=2).wait()
     assert run.code == code and run.stderr.count(words) == 1, run.text()
