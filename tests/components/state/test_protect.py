@@ -880,6 +880,7 @@ def train_a_new_layer(run):
         (torch.optim.SGD, train_a_new_layer, "model.c.bias was added"),
         (torch.optim.SGD, lambda run: run.model.update({"c": nn.Linear(2, 2)}), "model.c.bias was"),
         (torch.optim.SGD, lambda run: assign_twice_the_weights(run.model), "a.weight was replaced"),
+        (torch.optim.SGD, lambda run: run.model.double(), "a.weight has got another shape or type"),
         (OwnList, share_a_new_group, "the parameter groups of optimizer have changed"),
     ],
 )
