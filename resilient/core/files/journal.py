@@ -57,7 +57,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
             returns to this version or to an older one runs the code again.
         created: the version of the first change, if this has created the path.
         abandoned: the stamp that the file had when the job went back behind the change.
-        is_unfinished: the change has created a file, in a step that its rank has not ended.
+        is_note: the change has created a file, and the script has then crashed on purpose.
     """
 
     path: str
@@ -65,7 +65,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     version: Version
     created: Version | None = None
     abandoned: Stamp | None = None
-    is_unfinished: bool = False
+    is_note: bool = False
     time_ns: int = msgspec.field(default_factory=time.time_ns)
 
 

@@ -60,13 +60,14 @@ class Listener(Protocol):
     def empty_directory(self, path: str) -> None: ...
     def rename(self, source: str, target: str) -> None: ...
     def prepare_move(self, source: str, target: str) -> None: ...
+    def crash(self) -> None: ...
 
 
 listener: Listener | None = None
 
 _EVENTS = frozenset(
     {"open", "os.link", "os.symlink", "os.mkdir", "os.rename", "shutil.move"}
-    | {"os.remove", "os.rmdir", "shutil.rmtree"}
+    | {"os.remove", "os.rmdir", "shutil.rmtree", "os.kill"}
 )
 _SYSTEM_DIRECTORIES = "/dev/", "/proc/", "/sys/"
 _CACHES = "/__pycache__", "/.cache/"
@@ -150,6 +151,8 @@ def _report(to: Listener, event: str, args: tuple[Any, ...]) -> None:
             notify(to.rename, source, target)
         case "shutil.move", (source, target):
             notify(to.prepare_move, source, target)
+        case "os.kill", (pid, number) if number and pid in (0, os.getpid(), os.getppid()):
+            notify(to.crash)
 
 
 def notify[Result](method: Callable[..., Result], *files: Any, **options: bool) -> Result | None:

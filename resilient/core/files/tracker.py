@@ -11,7 +11,7 @@ have done. A repeated step could load the best weights of a later one, or delete
    written it.
 3. Until then, a step that reads it gets a copy of its earlier content. Only small files have
    copies, but a large model has slow steps. A file that did not exist at the checkpoint seems to
-   be missing, unless it is a note from the step that has failed. Any other read ends the job.
+   be missing, unless the script has left it as a note; see `crash`. Any other read ends the job.
 4. Code that runs again may repeat its deletions, its renames and its `mkdir`.
 
 **The files themselves are never rolled back.** They may be the user's only weights, and the job may
@@ -118,8 +118,8 @@ class FileTracker:
         self._differences: dict[Stamp, Difference] = {}
         self._uses: dict[object, tuple[float, float]] = {}  # the last steps of a use and a wish
         self._named: set[str] = set()
-        self._created: list[str] = []  # in the step in progress
-        self._patches = ExitStack()
+        self._created = ""  # the newest new file of the step in progress
+        self._patches, self._watches_exits = ExitStack(), False
 
     # ------------------------------------------------------------ the course of a call
 
@@ -203,10 +203,24 @@ class FileTracker:
                 patch(os.path, name, around(self._exists), until=self._patches)
 
     def end_step(self) -> None:
-        """Note that the files which this step has created are no notes for a further attempt."""
-        while self._created:
-            if (change := self._journal.changes.get(self._created.pop())) is not None:
-                self._journal.add(replace(change, is_unfinished=False))
+        self._created = ""
+
+    def crash(self) -> None:
+        """Note that the script ends this step on purpose. Its newest file then stays visible.
+
+        Users try a recovery with a script that crashes only while a file is missing. After any
+        other fault, such a file may be the mark of work that the recovery has undone.
+        """
+        if self._origin() is Origin.SCRIPT:
+            self.keep_note()
+
+    def keep_note(self) -> None:
+        if (change := self._journal.changes.get(self._created)) is not None:
+            self._journal.add(replace(change, is_note=True))
+
+    def _exit(self, below: Any, *args: Any) -> None:
+        notify(self.crash)
+        below(*args)
 
     def record(self) -> bytes:
         """Return what a checkpoint keeps of the files of this rank."""
@@ -324,11 +338,11 @@ class FileTracker:
         change = self._abandoned_change(path)
         if change is None or self._origin() is Origin.RUNTIME:
             return None
-        if change.is_unfinished and _is_small_text(path):
-            # A script that crashes on purpose, or avoids what has failed, relies on such a note.
-            self._say(path, f"exists, because the interrupted step {change.version.step} left it")
+        if change.is_note:
             return None
         if self._is_new(change):
+            if change.abandoned != MISSING:
+                self._say(path, f"counts as missing until step {change.version.step} is repeated")
             return False
         return True if self._reads.find(path, self._loop.version()) else None
 
@@ -339,6 +353,8 @@ class FileTracker:
         if not is_of_loop or self._origin() is not Origin.SCRIPT:
             return
         done = self._done_before(path) if is_exclusive else None
+        if done and done.is_note:
+            return
         if done and done.created and (done.kind is Kind.LINKED or self._abandoned_change(path)):
             with suppress(FileNotFoundError):
                 os.remove(path)
@@ -449,9 +465,16 @@ class FileTracker:
                 self.known.note_change(path, is_own=is_own, replaces=destroys)
         self._earlier.pop(path, None)
         created, abandoned = None if exists else version, moved.abandoned if moved else None
-        is_unfinished = kind is Kind.WRITTEN and (not exists or path in self._created)
-        self._created += [path] * is_unfinished
-        self._journal.add(Change(path, kind, version, created, abandoned, is_unfinished))
+        self._journal.add(Change(path, kind, version, created, abandoned))
+        if kind is Kind.WRITTEN and not exists:
+            self._created = path
+            self._watch_exits()
+
+    def _watch_exits(self) -> None:
+        if not self._watches_exits:  # these functions raise no audit event
+            self._watches_exits = True
+            for name in "_exit", "abort":
+                patch(os, name, around(self._exit), until=self._patches)
 
     # ------------------------------------------------------------ both
 

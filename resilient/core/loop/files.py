@@ -1,14 +1,17 @@
 """Connects the tracker of the script's files (core/files) with the steps and the other ranks."""
 
+import dis
 import sys
 from pathlib import Path
 from types import GenericAlias
 
 import torch.distributed as dist
 
+from resilient.core import imports
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.files.journal import Change, Stamp
 from resilient.core.files.known import Difference, KnownFiles
+from resilient.core.files.operations import notify
 from resilient.core.files.tracker import FileTracker
 from resilient.core.loop.between_steps.call_sites import site_of
 from resilient.core.loop.context import ProcessContext
@@ -66,6 +69,16 @@ class ScriptFiles(CallExtension):
     def after_step(self) -> None:
         if self._tracker is not None:
             self._tracker.end_step()
+
+    def note_error(self, error: BaseException) -> None:
+        """Treat a `raise` in the script as a crash on purpose; see `FileTracker.crash`."""
+        last = error.__traceback__
+        while last is not None and last.tb_next is not None:
+            last = last.tb_next
+        if self._tracker is None or last is None or not imports.is_of_script(last.tb_frame):
+            return
+        if last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]:
+            notify(self._tracker.keep_note)
 
     def _differences(self, known: KnownFiles) -> list[Difference]:
         """Return the files that no rank has known in their present state. Collective."""

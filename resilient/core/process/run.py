@@ -70,6 +70,7 @@ def call_script(
             if os.getpid() != pid:
                 exits.end_forked_child(error)
             if not isinstance(error, SystemExit):
+                call.files.note_error(error)
                 raise
             raise _refusal_of_exit(error, call) from None
         finally:

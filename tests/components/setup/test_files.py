@@ -4,6 +4,7 @@ import json
 import os
 import pickle
 import shutil
+import signal
 import subprocess
 import tempfile
 import threading
@@ -454,13 +455,20 @@ def test_a_wrapped_function_can_be_sent_to_another_process(rank):
     assert pickle.loads(pickle.dumps(torch.save)) is torch.save
 
 
-def test_only_a_note_of_the_step_that_has_failed_stays_visible(rank, capfd):
-    """Scripts that crash on purpose leave such a note, so that they crash only once."""
+@pytest.mark.parametrize("is_on_purpose", [True, False])
+def test_only_the_newest_file_before_a_crash_on_purpose_stays_visible(rank, capfd, is_on_purpose):
+    """Such a script crashes only once. Any other file may be the mark of work that is undone."""
     rank.run(range(3, 4), lambda _: Path("flag").touch())
     rank.step = 5
+    Path("done").touch()
     Path("killed").touch()
-    torch.save(0, "best.pt")
+    if is_on_purpose:
+        os.kill(os.getpid(), signal.SIGCONT)
     for _ in range(2):
         rank.begin(2)
-        assert [name for name in ("flag", "killed", "best.pt") if Path(name).exists()] == ["killed"]
-        assert "killed exists, because the interrupted step 5 left it" in capfd.readouterr().err
+        found = [name for name in ("flag", "done", "killed") if Path(name).exists()]
+        assert found == ["killed"] * is_on_purpose
+        assert "done counts as missing until step 5 is repeated" in capfd.readouterr().err
+    if is_on_purpose:
+        with pytest.raises(FileExistsError):
+            Path("killed").touch(exist_ok=False)

@@ -83,6 +83,42 @@ def test_a_new_start_does_not_read_the_files_of_the_lost_steps(launch, launcher,
     assert "best.pt is read with its content at the checkpoint" in run.stderr, run.text()
 
 
+MARKS = """
+import os, pathlib, torch, resilient
+
+def is_first(name):
+    return not os.path.exists(name) and pathlib.Path(name).touch() is None
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 9:
+        if job.step == 1 and is_first(f"halved-{job.rank}"):
+            optimizer.param_groups[0]["lr"] /= 2
+        if (job.step, job.rank) == (1, 0) and is_first("killed"):
+            os.kill(os.getpid(), 9)
+        if (job.step, job.rank) == (4, 1) and is_first("exited"):
+            os._exit(1)
+        if (job.step, job.rank) == (7, 0) and is_first("raised"):
+            raise RuntimeError("once")
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        job.commit()
+    print(job.generation, optimizer.param_groups[0]["lr"], flush=True)
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_script_crashes_once_for_each_note_and_repeats_its_marked_work(launch, launcher):
+    run = launch(script=launcher.script(MARKS), num_ranks=2).wait()
+    assert (run.code, run.stdout) == (0, "3 0.5\n" * 2), run.text()
+
+
 AFTER_COMMIT = """
 import contextlib, os, torch, resilient
 
