@@ -91,6 +91,18 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     assert (run.out / "garbage-0").exists() or not IS_EMULATED, "the test cannot fail"
 
 
+def test_garbage_from_a_collective_after_the_vote_replaces_no_file(launch):
+    arguments = (
+        "--steps=8",
+        "--late-s=0.02",
+        "--strike=save",
+        *["--late-after-garbage"] * IS_EMULATED,
+    )
+    run = launch(script=COUNTING, arguments=arguments, num_ranks=3).wait()
+    assert run.code == 0 and run.generations == 2 and not wrong_states(run), run.text()
+    assert (run.out / "garbage-0").exists() or not IS_EMULATED, "the test cannot fail"
+
+
 def test_a_word_that_meets_a_collective_of_the_script_ends_the_generation(launch):
     run = launch(script=COUNTING, arguments=("--steps=8", "--strike=order"), num_ranks=3).wait()
     assert run.code == 0 and run.generations == 2 and not wrong_states(run), run.text()

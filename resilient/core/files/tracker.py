@@ -78,6 +78,9 @@ class Loop(Protocol):
     def follows_record(self) -> bool:
         """Return whether a checkpoint whose record is made already may include the current code."""
 
+    def before_replacing(self) -> None:
+        """Raise an exception if the script may have wrong values for a file with its weights."""
+
     def refuse(self, error: ConfigError) -> None:
         """Raise the error, in such a way that the script cannot swallow it."""
 
@@ -459,7 +462,9 @@ class FileTracker:
         else:
             version = self._loop.version()
             if destroys := exists and not (is_temporary or self._is_temporary(path)):
-                self._want_checkpoint(path, is_routine=_is_small_text(path))
+                if not (is_text := _is_small_text(path)):
+                    self._loop.before_replacing()
+                self._want_checkpoint(path, is_routine=is_text)
             if moved is None and kind in (Kind.WRITTEN, Kind.DELETED):
                 is_own = not self._loop.follows_record()
                 self.known.note_change(path, is_own=is_own, replaces=destroys)

@@ -119,5 +119,8 @@ class ScriptFiles(CallExtension):
             return False
         return self._steps.is_in_ended_step(site_of(sys._getframe()))
 
+    def before_replacing(self) -> None:
+        self._steps.votes.before_replacing()
+
     def refuse(self, error: ConfigError) -> None:
         self._steps.leave_with(error)

@@ -10,7 +10,7 @@ The section "Aborted collectives" in docs/internals/design.md has the whole argu
 
 With NCCL, the devices vote before each optimizer step (devices/words.py), and the host reads the
 verdict only a step later. The script may have wrong weights until then, so `torch.save` and
-`Module.state_dict` wait for the verdict.
+`Module.state_dict` wait for the verdict. For later collectives, see `Votes.before_replacing`.
 
 The host casts all other votes, over the runtime's own gloo group. There, the word of a rank that
 enters a section alone cannot meet a collective of the script. Gloo gives no wrong values, so these
@@ -19,6 +19,7 @@ votes need no sum. They only compare the words, which takes log2(ranks) rounds o
 
 import enum
 import functools
+import math
 import os
 import threading
 import time
@@ -48,6 +49,8 @@ _PATIENCE_S = 1.0
 """After this time, a rank begins to suspect that the ranks are at different places."""
 _MAX_PATIENCE_S = 8.0
 _POLL_S = 0.001
+_ABORT_SPREAD_S, _MAX_WAITING_SHARE = 0.25, 0.01
+"""How long an abort may take to reach all ranks, and the share of its time that a rank waits so."""
 _REQUEST, _FLAG = 1, 2
 """Only one rank makes requests, so the lowest bit of the sum is apart from the flags."""
 _NUM_FLAGS = 3
@@ -99,6 +102,7 @@ class Votes:
         self._needs_confirmation = device.type != "cpu" and self._world_size > 1
         self._has_voted_in_step = self._has_confirmed_update = False
         self._num_votes = 0
+        self._waited_s = -math.inf  # the end of the newest wait in `before_replacing`
         self._flags: torch.Tensor | None = None  # the sum of the last vote before an optimizer
         self._on_host = MaximaQueue()
         self._unread: list[Callable[[], Sequence[int]]] = []  # the waits for the votes of the host
@@ -118,6 +122,26 @@ class Votes:
         if self._needs_confirmation:
             patch(torch, "save", around(when_confirmed), until=self._patches)
             patch(torch.nn.Module, "state_dict", around(when_confirmed), until=self._patches)
+
+    def before_replacing(self) -> None:
+        """Raise Interrupted if wrong values may be about to take the place of a good file.
+
+        A rank that saves alone cannot vote on its collectives since the newest vote. If one of them
+        has ended with wrong values, another rank has begun an abort, so this one is about to hear
+        of it.
+        """
+        if not (self._needs_confirmation and self.are_on_device):
+            return
+        self.settle()
+        if nccl.coverage.has_all():
+            return
+        torch.accelerator.synchronize(self._device)
+        wait_s = min(_ABORT_SPREAD_S, _MAX_WAITING_SHARE * (time.monotonic() - self._waited_s))
+        self._context.client.wait_abort(self._generation, wait_s)
+        self._waited_s = time.monotonic()
+        self._context.check(self._generation)
+        if self._on_device is not None and not self._on_device.may_give_token():
+            self.leave()
 
     def close(self) -> None:
         """Release the votes, because the generation has ended."""

@@ -69,6 +69,9 @@ class Rank:
     def follows_record(self) -> bool:
         return False
 
+    def before_replacing(self) -> None:
+        pass
+
     def refuse(self, error: ConfigError) -> None:
         raise error
 

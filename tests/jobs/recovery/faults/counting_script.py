@@ -46,6 +46,10 @@ def on_abort_late(client: AgentClient, generation: int, on_abort=AgentClient.abo
 AgentClient.abort = on_abort_late
 
 
+if ARGS.strike == "save":  # the abort must come within this wait, however busy the machine is
+    resilient.core.loop.votes._MAX_WAITING_SHARE = 1e9
+    resilient.core.loop.votes._ABORT_SPREAD_S = 30.0
+
 if ARGS.strike == "order":
     resilient.core.loop.votes.ABORT_WAIT_S = 0.0  # none comes
 
@@ -150,6 +154,16 @@ def main(job: resilient.Job) -> None:
             net.weight.detach().div_(read("update", count, job.world_size) == job.world_size)
             with job.section("save"):
                 check()
+        if is_struck("save"):
+            if job.rank == 0:
+                os.system(f"head -c 9 /dev/zero > {ARGS.out}/saved")  # a good file
+            before("save")
+            dist.all_reduce(count := torch.ones(1, device=job.device))
+            value = read("save", count, job.world_size)
+            if job.rank == 0:
+                torch.save(value, ARGS.out / "saved")
+                if torch.load(ARGS.out / "saved") != job.world_size:
+                    note("wrong", f"step {step} has saved {value}")
         if ARGS.odd_section == "fails" or (
             ARGS.odd_section and (job.rank, step) == (1, STRUCK_STEP)
         ):
