@@ -98,13 +98,15 @@ def manifest(data: bytes, version: int) -> bytes:
 
 def metadata(data: bytes, version: int) -> bytes:
     """Migrate the MessagePack of a `Metadata`."""
-    if version >= 10:
+    if version > 10 or (version == 10 and b"job.history" not in data):
         return data
     value = decode(data)
     if version < 6:
         _metadata_to_6(value)
-    _metadata_to_10(value)
-    value["record"] = value["record"] and record(value["record"], version)
+    if version < 10:
+        _metadata_to_10(value)
+        value["record"] = value["record"] and record(value["record"], version)
+    value["objects"].pop("job.history", None)  # it said from where steps could be recomputed
     return encode(value)
 
 
@@ -207,10 +209,6 @@ def _metadata_to_10(value: dict[str, Any]) -> None:
             objects[name] = _with_items(node, sampler=marked)
     if "job.epochs" in objects:
         objects["job.epochs"] = _with_items(objects["job.epochs"], is_over=False)
-    if "job.first_call" in objects:  # no code has this digest, so these steps are never repeated
-        script = {"code": "unknown", "arguments": 0, "mesh": ""}
-        learned = {"first_step": 0, "is_deterministic": True, "clocks": "", "age": 0}
-        objects["job.history"] = script | learned
 
 
 def _complete_record(own: list[Any], other: list[Any]) -> None:

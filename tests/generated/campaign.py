@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from resilient_run.core.zygote.zygote import die_with_parent
 from tests.generated.grammar import MEANS, Script, draw, text_of
-from tests.generated.verdicts import EQUAL, FAILED, REFUSED, RIGHT, TOLERATED, judge
+from tests.generated.verdicts import EQUAL, FAILED, REFUSED, RIGHT, judge
 from tests.support.seeds import SEED
 
 NUM_SEEDS = 1_000_000  # for each value of RESILIENT_SEED
@@ -70,7 +70,7 @@ def run_scripts(scripts: Sequence[Script], device: str) -> Iterator[Report]:
                         yield Report(script, FAILED, str(error), log.read_text())
                         break
                     output = log.read_text()
-                verdict = judge(script, seen, output)
+                verdict = judge(script, seen)
                 yield Report(script, *verdict, output, seen.source, seen.num_races)
                 if verdict.outcome not in (EQUAL, REFUSED) and MEANS[script.means].is_kept:
                     break  # the script may have written to memory that was freed
@@ -227,4 +227,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(summary(reports, options.by))
     if num_left := len(scripts) - len(reports):
         print(f"{num_left} scripts have not run")
-    return int(not reports or num_left > 0 or any(one.outcome not in TOLERATED for one in reports))
+    return int(not reports or num_left > 0 or any(one.outcome not in RIGHT for one in reports))

@@ -16,15 +16,12 @@ from tests.generated.campaign import FIRST_SEED, Report, describe, summary
 from tests.generated.grammar import Script, draw
 from tests.generated.verdicts import (
     AFTER_EVIDENCE,
-    CANNOT_VERIFY,
     DIFFERENT,
     EQUAL,
     FAILED,
     NEEDLESS,
     REFUSED,
     RIGHT,
-    TOLERATED,
-    UNVERIFIED,
     judge,
 )
 from tests.support.forms import nightly, slow
@@ -88,7 +85,7 @@ def check(warm: WarmServer, directory: Path, scripts: list[Script], device: str)
     reports = [Report(Script(*script), *rest) for script, *rest in json.loads(path.read_text())]
     assert [report.script for report in reports] == scripts != []
     print(summary(reports))
-    if wrong := [report for report in reports if report.outcome not in TOLERATED]:
+    if wrong := [report for report in reports if report.outcome not in RIGHT]:
         seeds = [report.script.seed for report in wrong]
         texts = [describe(report, device) for report in wrong[:3]]
         pytest.fail("\n\n".join([f"these seeds go wrong: {seeds}", *texts]), pytrace=False)
@@ -109,13 +106,7 @@ def test_the_hard_scripts_and_a_sample(warm: WarmServer, tmp_path: Path, device:
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(
-    reason="with noise, repeated steps cannot show a lost value, so the job only warns",
-    raises=AssertionError,
-    strict=True,
-)
 def test_a_lost_value_is_noticed_in_spite_of_noise(warm: WarmServer, tmp_path: Path) -> None:
-    """When this passes, `UNVERIFIED` has to go. `check` fails for any other wrong outcome."""
     (report,) = check(warm, tmp_path, [FORGOTTEN._replace(has_noise=True)], "cpu")
     assert report.outcome in RIGHT
 
@@ -169,19 +160,16 @@ def test_each_row_of_the_grammar_is_drawn() -> None:
 
 
 def test_noise_excuses_only_the_last_bits() -> None:
-    def outcome(script: Script, *weights: float, value: str = "a", output: str = "") -> str:
+    def outcome(script: Script, *weights: float, value: str = "a") -> str:
         expected = [{"value": "a", "weight": [1.0]}] * 2
         found = [{"value": value, "weight": [weight]} for weight in weights]
         seen = SimpleNamespace(outcome=Outcome.DONE, expected=expected, found=found)
-        return judge(script, seen, output).outcome
+        return judge(script, seen).outcome
 
     noisy, close = FORGOTTEN._replace(has_noise=True), 1 + 1e-12
     assert outcome(noisy, close, close) == EQUAL
     assert outcome(noisy, close, 1.0) == outcome(noisy, 1.0, 1.0, value="b") == DIFFERENT
     assert outcome(noisy, 1.001, 1.001) == DIFFERENT
-    assert outcome(noisy, 1.001, 1.001, output=CANNOT_VERIFY) == UNVERIFIED
-    for script in FORGOTTEN, noisy._replace(holder="buffer"):
-        assert outcome(script, 1.001, 1.001, output=CANNOT_VERIFY) == DIFFERENT
 
 
 def test_a_refusal_counts_only_if_it_is_needed() -> None:

@@ -3,13 +3,9 @@
 A script is *equal* if the job succeeds, and each rank returns the bits of plain torch. With noise,
 its weights need only be within `TOLERANCE`, but their replicas must be bitwise identical.
 
-It is *refused* if the job ends with exit code 2, either in its first steps or after repeated steps
-have shown a loss. A job that refused everything would be right, but useless. So a refusal counts
+It is *refused* if the job ends with exit code 2, either in its first steps or after a repeated step
+has shown a loss. A job that refused everything would be right, but useless. So a refusal counts
 only for the kinds in `UNFIT` and `LOST`.
-
-It is *unverified* if it has lost a value of `LOST`, and the job has only warned, because noise kept
-it from comparing the repeated steps. This wrong result is a known defect. It is counted by itself,
-and fails only the test that expects it to.
 """
 
 import math
@@ -24,9 +20,6 @@ if TYPE_CHECKING:
 
 EQUAL, REFUSED = RIGHT = "equal", "refused"
 DIFFERENT, NEEDLESS, FAILED = "different", "needlessly refused", "failed"
-UNVERIFIED = "wrong with a warning"
-TOLERATED = (*RIGHT, UNVERIFIED)
-CANNOT_VERIFY = "cannot verify"
 AFTER_EVIDENCE = "the training depends on a value that a recovery does not restore"
 TOLERANCE = 1e-9
 
@@ -98,16 +91,12 @@ def _is_close(found: str | list[float], expected: str | list[float]) -> bool:
     return all(math.isclose(*pair, rel_tol=TOLERANCE, abs_tol=TOLERANCE) for pair in pairs)
 
 
-def judge(script: Script, seen: Observation, output: str = "") -> Verdict:
+def judge(script: Script, seen: Observation) -> Verdict:
     may_lose = script.is_read and not script.is_undone and any(its(script) for its in LOST.values())
     if seen.outcome is Outcome.DONE:
         if _are_equal(seen.found, seen.expected):
             return Verdict(EQUAL)
-        is_known = script.has_noise and may_lose and CANNOT_VERIFY in output
-        return Verdict(
-            UNVERIFIED if is_known else DIFFERENT,
-            f"\nplain torch: {seen.expected}\nresilient:   {seen.found}",
-        )
+        return Verdict(DIFFERENT, f"\nplain torch: {seen.expected}\nresilient:   {seen.found}")
     if seen.outcome is not Outcome.MISCONFIGURED or seen.is_error_late:
         return Verdict(FAILED, seen.reason)
     is_unfit = any(applies(script) for applies in UNFIT.values())

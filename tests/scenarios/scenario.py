@@ -76,9 +76,7 @@ of each that is inside on these nodes (on all, if none is named).
     failed w0 lost=2 step=36     no node has the record of rank 2 at this step
     exited w0 -11 section        it has crashed in a section
     failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
-    failed w0 recomputation=requested step=36
-                                 a stage of a `Recomputation`. "older": the disk has an older step;
-                                 "young": it may begin at step 0; first=: see `first_step`
+    failed w0 runs=1 step=36     the first step has differed from its original so often
     fixed w0                     its loader allows no other size
     room n0                      the node has memory for spares; "none": it has none
 
@@ -156,10 +154,9 @@ from resilient.ext.nan.messages import (
 from resilient.ext.outages.messages import OutageInfo
 from resilient.ext.rehearsal.messages import RehearsalExit
 from resilient.ext.script_checks.messages import (
-    Recomputation,
-    RecomputationInfo,
-    RecomputationPrecautions,
-    RecomputationStage,
+    StepRepetition,
+    StepRepetitionInfo,
+    StepRepetitionPrecautions,
 )
 from resilient.ext.services.messages import ExcuseRanks
 from resilient.ext.trainings.messages import NextJob, Training, TrainingAsked
@@ -231,8 +228,8 @@ def show_precautions(precautions: Precautions) -> str:
     text += "; without partners" * (
         VerifyPrecautions.of(precautions).partners is Partners.RANK_BOUND
     )
-    if (its := RecomputationPrecautions.of(precautions).recomputation) is not None:
-        text += f"; recomputation of {its.step} {its.stage.value}" + ", saved" * its.is_saved
+    if (its := StepRepetitionPrecautions.of(precautions).step_repetition) is not None:
+        text += f"; run {its.num_runs + 1} of {its.step}"
     first = VerifyPrecautions.of(precautions).first_result
     text += f"; verifies {first.step}" if first else ""
     text += f" on the {first.then.value}" if first and first.then is not NextRun.LAST else ""
@@ -493,22 +490,9 @@ def _error(line: Line) -> ErrorInfo:
     )
 
 
-def _recomputation(line: Line, state: JobState) -> ErrorInfo:
-    stage = RecomputationStage(line.options["recomputation"])
-    assert state.plan is not None
-    if running := RecomputationPrecautions.of(
-        state.plan.resume_point.precautions
-    ).running_recomputation:
-        found = replace(running, stage=stage, num_runs=running.num_runs + 1)
-    else:
-        flags = {
-            "has_older_on_disk": "older" in line.words,
-            "may_begin_again": "young" in line.words,
-        }
-        found = Recomputation(
-            line.number("step"), stage, (), first_step=line.number("first", 0), **flags
-        )
-    return ErrorInfo("", "", extras=extras(RecomputationInfo(recomputation=found)))
+def _repetition(line: Line) -> ErrorInfo:
+    found = StepRepetition(line.number("step"), line.number("runs"))
+    return ErrorInfo("", "", extras=extras(StepRepetitionInfo(found)))
 
 
 def _outage(line: Line) -> str:
@@ -520,7 +504,7 @@ def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
         step = line.number("step", 0)
         more: dict[str, Any] = {}
         if cls is ev.WorkerFailed:
-            error = _recomputation(line, state) if "recomputation" in line.options else _error(line)
+            error = _repetition(line) if "runs" in line.options else _error(line)
             more |= {"error": error, "in_collective": "collective" in line.words}
         event: ev.Event = cls(
             worker=line.worker(),

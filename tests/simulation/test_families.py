@@ -12,7 +12,6 @@ EXPECTED = {
     "growth": (12, ("adding standby nodes", "ends: drained")),
     "roll-backs": (12, ("Spike", "SkipSteps")),
     "updates": (12, ("stage=done", "the new code has failed")),
-    "suspicions": (12, ("to verify the recovery", "repeats them once more")),
     "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
     "records": (20, ("so the job goes further back",)),

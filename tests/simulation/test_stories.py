@@ -46,7 +46,6 @@ from resilient_run.ext.storage.node_policy import (
     WatchedWriters,
 )
 from tests.simulation import story as stories
-from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.mutants import resume_too_early
@@ -252,12 +251,6 @@ def a_node_returns_with_shards_and_a_stuck_worker(patch: pytest.MonkeyPatch) -> 
 def a_returned_node_counts_only_for_the_minimum(patch: pytest.MonkeyPatch) -> None:
     """It gets no worker, so the job waits in turn for nodes and for a frozen worker, for ever."""
     patch.setattr(recovery, "_unstarted", lambda state: ())
-
-
-@story(Outcome.DONE)
-def the_step_that_was_saved_for_a_verification_is_damaged(patch: pytest.MonkeyPatch) -> None:
-    """The check counts on its memory checkpoint, which the repeated steps have discarded."""
-    patch.setattr(Checks, "_is_discarded", lambda checks, copy: False)
 
 
 # ---------------------------------------------------------------- broken machines

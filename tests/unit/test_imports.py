@@ -201,7 +201,6 @@ NO_PATCHES = {
     *("jobs.py: call.epochs.at_skipped_loop", "skipping.py: call.steps.substituted_steps"),
     "agent.py: starter.fork(order, None).listener",
     "internals.py: _listeners[id(owner)]",
-    "recomputation.py: self._rank_state.flag",
     "batch_hooks.py: self._epochs.shown_step",
     *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),
     # Each call of the train function begins with the first values.

@@ -330,15 +330,7 @@ class Console:
         purpose += ", to keep it for the update" * bool(
             features.updates.UpdatePoint.of(point).only_keeps
         )
-        if (
-            running := features.script_checks.RecomputationPrecautions.of(
-                point.precautions
-            ).running_recomputation
-        ) is not None:
-            purpose = f", to verify the recovery to step {running.step}"
         self.say(f"{ranks} from step {point.step} (from {source}{note}){purpose}")
-        if running is not None:
-            return
         if point.kind is ResumeKind.INITIAL and before.generation.stepped:
             self.say("the job has no checkpoint to return to, so the training begins again")
         if before.generation.pause_reason and (num_lost := before.generation.step - point.step) > 0:

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from resilient.ext.machines import messages as machines
     from resilient.ext.nan import messages as nan
     from resilient.ext.outages import messages as outages
-    from resilient.ext.script_checks import messages as script_checks
     from resilient.ext.services import messages as services
     from resilient.ext.trainings import messages as trainings
     from resilient.ext.updates import messages as updates
@@ -49,7 +48,6 @@ else:
     machines = _messages_of("machines")
     nan = _messages_of("nan")
     outages = _messages_of("outages")
-    script_checks = _messages_of("script_checks")
     services = _messages_of("services")
     trainings = _messages_of("trainings")
     updates = _messages_of("updates")
@@ -59,7 +57,6 @@ __all__ = [
     "machines",
     "nan",
     "outages",
-    "script_checks",
     "services",
     "trainings",
     "update_history",

@@ -47,11 +47,6 @@ from resilient_run.report.summary import (
     time_of_day,
 )
 
-_VERIFIED = (
-    "the steps were repeated to find out whether the training depends on a value that a recovery "
-    "may not restore; resilient check lists these values"
-)
-
 
 class Summarizer:
     """Reads the records one after another, and keeps the numbers so far."""
@@ -574,11 +569,6 @@ class Summarizer:
             self.open.step = max(self.open.step, plan.resume_point.step)
             self.open.world_size = self.world_size
             self.open.attempts.append(RecoveryFaults(plan=plan))
-            self.open.notes += [_VERIFIED] * bool(
-                features.script_checks.RecomputationPrecautions.of(
-                    point.precautions
-                ).running_recomputation
-            )
 
     def _launch(self, plan: Plan, now_s: float) -> None:
         """Note the start of the workers before any train function was called."""

@@ -4,7 +4,7 @@ A suspicion is a fact about the script, and not about one fault. So it lasts as 
 training, and also counts for a later fault in which no rank survives to look at its objects.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 
 from resilient.core.protocol.model import Suspicion
 
@@ -13,11 +13,6 @@ found: dict[str, Suspicion] = {}
 
 handled: set[str] = set()
 """The arguments of `job.mark_handled` in this process."""
-
-reviewer: Callable[[Suspicion], None] | None = None
-"""Gets each new suspicion, and answers for it. If it is set, a recovery need not settle any."""
-
-_listeners: dict[str, Callable[[Suspicion], None]] = {}
 
 
 def suspect(name: str, why: str, advice: str) -> None:
@@ -33,19 +28,7 @@ def suspect(name: str, why: str, advice: str) -> None:
     """
     if name in found or is_covered(name, handled):
         return
-    suspicion = found[name] = Suspicion(name, why, advice)
-    for listener in list(_listeners.values()):
-        listener(suspicion)
-    if reviewer is not None:
-        reviewer(suspicion)
-
-
-def listen(purpose: str, listener: Callable[[Suspicion], None] | None) -> None:
-    """Pass each new suspicion to a function, which replaces the last one with this purpose."""
-    if listener is None:
-        _listeners.pop(purpose, None)
-    else:
-        _listeners[purpose] = listener
+    found[name] = Suspicion(name, why, advice)
 
 
 def is_covered(name: str, names: Collection[str]) -> bool:
@@ -55,5 +38,5 @@ def is_covered(name: str, names: Collection[str]) -> bool:
 
 def clear() -> None:
     """Forget everything, because the training has finished."""
-    for known in found, handled, _listeners:
+    for known in found, handled:
         known.clear()

@@ -176,7 +176,7 @@ class TrainCall:
         """The small values of the newest stored state up to the resume point, or {}. Scripts need
         some of them before `job.protect` restores them."""
         point, options = self.generation_context.resume_point, self.disk_options
-        step = point.step or point.precautions.saved_step  # a replay needs the training's seed
+        step = point.step
         return checkpoint_reader.newest_objects(options.directory, step) if options and step else {}
 
     # ------------------------------------------------------------ the set-up
@@ -288,9 +288,6 @@ class TrainCall:
             needs_first_weights=self.needs_first_weights,
             handled=self.handled_names,
             own_axes=generation_context.axes if self.context.has_own_mesh else None,
-            keeps_older=lambda: any(
-                extension.keeps_older_copies() for extension in self.extensions
-            ),
         )
 
     def begin_steps(self, objects: Objects, step: int) -> None:
@@ -361,14 +358,10 @@ class TrainCall:
             self._refuse_return_in_recovery()
         steps.votes.settle()
         self._result.is_returning = True
-        for extension in self.extensions:
-            extension.begin_return(is_stopped=is_stopped)
         if self.final_weights is not None:
             self.final_weights.begin_return()
         self.epochs.finish(is_stopped=is_stopped)
         steps.end_training()
-        for extension in self.extensions:
-            extension.end_return(is_stopped=is_stopped)
         steps.checkpoints.name_changes()
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)

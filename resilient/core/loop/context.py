@@ -112,6 +112,7 @@ class ProcessContext:
         parallel: the argument of `@resilient.train`, which also stands for `mesh=`.
         has_result: the train function has returned something else than None.
         has_protected: a call in this process has come to `job.protect`.
+        is_trial: a command compares the results of this job with those of other runs.
         metrics: writes the values of `job.log`.
         node_directory: a temporary directory that the workers of this node share, or "".
         first_random_state: state of the random number generators before the first call of the train
@@ -134,6 +135,7 @@ class ProcessContext:
     parallel: Parallel | None = None
     has_result: bool = False
     has_protected: bool = False
+    is_trial: bool = False
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     node_directory: str = ""
     first_random_state: Generators | None = None

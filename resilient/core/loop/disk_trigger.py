@@ -31,7 +31,11 @@ _POLL_S = 0.1
 
 
 class DiskTrigger:
-    """The checkpoints on disk in one call of the train function."""
+    """The checkpoints on disk in one call of the train function.
+
+    Attributes:
+        written_step: that of the newest one that the ranks have begun, or -1.
+    """
 
     def __init__(
         self, context: ProcessContext, generation_context: GenerationContext, votes: Votes
@@ -40,10 +44,10 @@ class DiskTrigger:
         options, saver = StorageSettings.of(context.settings).checkpoints, context.protected.disk
         assert options is not None and saver is not None
         self._protected, self._options, self._saver = context.protected, options, saver
-        self._considered_step = self._written_step = -1
+        self._considered_step = self.written_step = -1
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0
-        self._is_open = False  # the ranks have not voted for the checkpoint of `_written_step`
+        self._is_open = False  # the ranks have not voted for the checkpoint of `written_step`
         # The newest checkpoint lacks a section, or it is time, or a node was preempted.
         point = generation_context.resume_point
         self._is_overdue = options.is_regular and StoragePoint.of(point).is_overdue
@@ -91,11 +95,11 @@ class DiskTrigger:
             is_needed: write the step before the training goes on, unless the disk has it.
             replaces: the state takes the place of one for which the ranks have not voted.
         """
-        if replaces and step == self._written_step:
+        if replaces and step == self.written_step:
             self._persist(step)
         elif step != self._considered_step:
             self._write_if_due(step)
-        if is_needed and step not in (0, self._written_step):
+        if is_needed and step not in (0, self.written_step):
             survey = self._saver.survey(step, lists=True)
             if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
                 self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
@@ -158,7 +162,7 @@ class DiskTrigger:
 
     def _persist(self, step: int, *, waits: bool = False) -> None:
         self._is_open = True
-        options, self._written_step, began_ns = self._options, step, time.monotonic_ns()
+        options, self.written_step, began_ns = self._options, step, time.monotonic_ns()
         if self._context.client.notice(MayPersist).allowed:
             self._saver.persist(keep=options.keep, keep_every=options.keep_every, waits=waits)
         if self._timer is not None:

@@ -140,11 +140,6 @@ class CallExtension(StepHooks):
     def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
         """All ranks come here when each of them has ended its set-up."""
 
-    def keeps_older_copies(self) -> bool:
-        """Return whether the restored state must replace no memory checkpoint. All ranks come
-        here when they have this state."""
-        return False
-
     def restored(self, objects: Objects, step: int) -> None:
         """All ranks come here when the objects have the state of this step."""
 
@@ -166,21 +161,7 @@ class CallExtension(StepHooks):
     def begin_task(self, step: int) -> None:
         """All ranks come here in the section of a task of `job.every`, before its function."""
 
-    def ignores_stop(self) -> bool:
-        """Return whether a call of `job.stop` has no effect now."""
-        return False
-
     # ------------------------------------------------------------ the end
-
-    def begin_return(self, *, is_stopped: bool) -> None:
-        """The train function has returned, and its last checkpoint is not taken yet.
-
-        Args:
-            is_stopped: on this rank, a stop may be the reason.
-        """
-
-    def end_return(self, *, is_stopped: bool) -> None:
-        """All ranks come here when that checkpoint is taken."""
 
     def finish(self) -> None:
         """The device has done all work of the call. The extensions come in reverse order."""

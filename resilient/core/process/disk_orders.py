@@ -63,8 +63,7 @@ class DiskOrders:
         if (self.durable_step() or 0) > point.step:  # the job has given that checkpoint up
             self._context.page.set_durable_step(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
-            if point.precautions.replayed_step is None:
-                starts.check_beginning(checkpoints)
+            starts.check_beginning(checkpoints)
         elif point.kind is ResumeKind.MEMORY and checkpoints.is_regular:
             copies = self._context.protected.memory_checkpoints
             turn = None if copies is None else DiskTurn.noted_in(copies.memory)

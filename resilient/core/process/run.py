@@ -97,8 +97,7 @@ def _refusal_of_exit(error: SystemExit, call: TrainCall) -> ConfigError:
     frames = traceback.extract_tb(error.__traceback__)
     advice = "Use `return` to end the function, or raise an exception"
     point = call.generation_context.resume_point
-    is_replay = point.precautions.replayed_step is not None
-    is_on_probation = not is_replay and call.context.step < point.first_public_step
+    is_on_probation = call.context.step < point.first_public_step
     if failure.exit_code_of(error) and not is_on_probation:
         advice = "The job ends with this exit code"
     if frames and frames[-1].filename == argparse.__file__:

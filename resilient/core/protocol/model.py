@@ -389,17 +389,6 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
         return [extra for extra in self.extras if isinstance(extra, PrecautionsExtra)]
 
     @property
-    def replayed_step(self) -> int | None:
-        """The step up to which the generation only repeats steps whose results the job keeps."""
-        steps = (extra.replayed_step for extra in self._details)
-        return next((step for step in steps if step is not None), None)
-
-    @property
-    def saved_step(self) -> int:
-        """The same step if a checkpoint has it, or else 0."""
-        return max((extra.saved_step for extra in self._details), default=0)
-
-    @property
     def goes_back(self) -> bool:
         """Whether the generation gives up newer steps on request, with their checkpoints."""
         return any(extra.goes_back for extra in self._details)
@@ -411,14 +400,6 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
 
 class PrecautionsExtra(Extra[Precautions], frozen=True):
     """The precautions of an extension. `Precautions` describes the questions."""
-
-    @property
-    def replayed_step(self) -> int | None:
-        return None
-
-    @property
-    def saved_step(self) -> int:
-        return 0
 
     @property
     def goes_back(self) -> bool:
@@ -487,8 +468,6 @@ class ResumePoint(Struct, frozen=True):
     @property
     def first_public_step(self) -> int:
         """The first step of which anything may leave a rank, or 0. Earlier ones are provisional."""
-        if (replayed_step := self.precautions.replayed_step) is not None:
-            return replayed_step + 1
         return max((extra.first_public_step for extra in self._details), default=0)
 
     @property

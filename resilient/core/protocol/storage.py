@@ -120,6 +120,11 @@ def checkpoint_name(step: int) -> str:
     return f"step-{step:08d}"
 
 
+def next_step_name(step: int) -> str:
+    """Return the name of the file beside a checkpoint that describes the step after it."""
+    return f".after-{checkpoint_name(step)}"
+
+
 class BadCheckpoint(Struct, frozen=True):
     """A checkpoint on disk from which a rank could not continue.
 

@@ -10,7 +10,7 @@ import os
 import shutil
 import sys
 from contextlib import ExitStack
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -26,36 +26,11 @@ _SAVERS = (
 """The module and the name of each function, and the name of its argument for the path."""
 
 
-class _Skip:
-    """The patches, which the code before the batches shares with the steps of a recomputation."""
-
-    num_users = 0
-    patches = ExitStack()
-    paths: ClassVar[set[str]] = set()
-
-
-def skip(*, until: ExitStack) -> set[str]:
+def skip(*, until: ExitStack) -> None:
     """Leave out each save that would replace a file, until the stack is closed. This includes a
     save to a temporary file that is renamed afterwards, and a copy of a file that was not replaced.
-
-    Returns:
-        A set that gets the absolute path of each file that is not replaced.
     """
-    if not _Skip.num_users:
-        _Skip.paths.clear()
-        _patch(_Skip.paths, _Skip.patches)
-    _Skip.num_users += 1
-    until.callback(_release)
-    return _Skip.paths
-
-
-def _release() -> None:
-    _Skip.num_users -= 1
-    if not _Skip.num_users:
-        _Skip.patches.close()
-
-
-def _patch(skipped: set[str], until: ExitStack) -> None:
+    skipped: set[str] = set()
     saved: set[str] = set()
 
     def skipping(argument: str, is_collective: bool) -> Any:

@@ -129,7 +129,6 @@ class Protected:
         needs_first_weights: bool = False,
         handled: Collection[str] = (),
         own_axes: Axes | None = None,
-        keeps_older: Callable[[], bool] = bool,
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -146,8 +145,6 @@ class Protected:
             needs_first_weights: see `RankOptions`.
             handled: see `RankState.settle`.
             own_axes: see `RankContext`.
-            keeps_older: is called on all ranks when they have the state. If it returns True, no
-                copy of this state replaces an older memory checkpoint.
 
         Returns:
             The number of steps.
@@ -197,8 +194,7 @@ class Protected:
         self.replicas.check_restored(restoration)
         for extension in extensions:
             extension.restored(resume_point)
-        if not keeps_older():
-            self.memory.copy_restored(resumption.needed)
+        self.memory.copy_restored(resumption.needed)
         self.replicas.compare_owners()
         return resume_point.step
 

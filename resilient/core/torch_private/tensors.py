@@ -1,6 +1,7 @@
 """Functions around private names of tensors, modules, optimizers, gradient scalers and the backward
 pass."""
 
+import functools
 import os
 import sys
 from collections import OrderedDict
@@ -387,6 +388,23 @@ def change_first_gradients(
         return below(outputs, gradients, *args, **kwargs)
 
     patch(torch.autograd, "_engine_run_backward", around(run), until=until)
+
+
+def see_first_outputs(see: Callable[[Sequence[Any]], None]) -> Callable[..., Any]:
+    """Show a function the outputs at which each outermost backward pass begins, for the rest of the
+    process. Return the function that takes the place of torch's."""
+
+    def wrap(below: Any) -> Any:
+        @functools.wraps(below)
+        def run(outputs: Any, *args: Any, **kwargs: Any) -> Any:
+            if current_backward() < 0:
+                see(outputs)
+            return below(outputs, *args, **kwargs)
+
+        return run
+
+    patch(torch.autograd, "_engine_run_backward", wrap)
+    return torch.autograd._engine_run_backward  # type: ignore[attr-defined]
 
 
 running_node: Callable[[], Any] = torch._C._current_autograd_node

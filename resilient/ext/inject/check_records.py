@@ -6,14 +6,12 @@ describes one call of `optimizer.step()`. A value has a few numbers there, howev
 
 import os
 from collections import Counter
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
 import msgspec
 
-from resilient.core.protocol.model import Suspicion
 from resilient.ext.inject.messages import CHECK_VARIABLE
 
 """The environment variable in which the ranks get their `TrialRun`, as JSON."""
@@ -23,9 +21,6 @@ CUT = "cut"
 
 PATHS = "paths.json"
 """The file in which rank 0 lists each path of the protected objects, its fate and the reason."""
-
-SUSPICIONS = "suspicions"
-"""The file to which the ranks append each `Suspicion`."""
 
 TRIAL_SEED = 1
 
@@ -138,14 +133,12 @@ class Recording:
         steps: for each call of `optimizer.step()`, the records by rank.
         is_cut: the run has ended before the train function would have returned.
         paths: the rows of the file `PATHS`.
-        suspicions: those of all ranks. They may have repetitions.
     """
 
     headings: list[Heading]
     steps: list[dict[int, StepRecord]]
     is_cut: bool = False
     paths: tuple[tuple[str, str, str], ...] = ()
-    suspicions: tuple[Suspicion, ...] = ()
 
 
 def read_recording(*directories: Path) -> Recording:
@@ -174,23 +167,5 @@ def read_recording(*directories: Path) -> Recording:
     is_cut = (directories[-1] / CUT).exists()
     table = directories[-1] / PATHS
     paths = tuple(map(tuple, msgspec.json.decode(table.read_bytes()))) if table.exists() else ()
-    suspicions = tuple(one for its in directories for one in read_suspicions(its / SUSPICIONS))
     in_order = [steps[key] for key in sorted(steps)]
-    return Recording(list(headings.values()), in_order, is_cut, paths, suspicions)
-
-
-def note_suspicion(trial: TrialRun, suspicion: Suspicion) -> None:
-    """Add a suspicion to those of a run, unless the disk is full."""
-    with suppress(OSError), open(Path(trial.directory, SUSPICIONS), "ab", buffering=0) as file:
-        file.write(msgspec.json.encode(suspicion) + b"\n")
-
-
-def read_suspicions(path: str | Path) -> list[Suspicion]:
-    """Return the suspicions in a file with one on each line. A killed rank may leave half a
-    line."""
-    found = []
-    with suppress(OSError), open(path, "rb") as file:
-        for line in file:
-            with suppress(msgspec.MsgspecError):
-                found.append(msgspec.json.decode(line, type=Suspicion))
-    return found
+    return Recording(list(headings.values()), in_order, is_cut, paths)

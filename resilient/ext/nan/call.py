@@ -55,7 +55,7 @@ class Anomalies(CallExtension):
         context, point = call.context, call.generation_context.resume_point
         self._call, self._skipping, self._steps = call, skipping, call.steps
         self._context, self._generation_context = context, call.generation_context
-        self._protected, self._precautions = context.protected, point.precautions
+        self._protected = context.protected
         self._orders = NanPrecautions.of(point.precautions)
         self._poison = context.protected.extensions[PoisonCheck]
         self._skipped = context.protected.extensions[SkippedSteps]
@@ -76,8 +76,7 @@ class Anomalies(CallExtension):
     def restored(self, objects: Objects, step: int) -> None:
         options = StorageSettings.of(self._context.settings).checkpoints
         spike = self._orders.spike
-        is_real = self._precautions.replayed_step is None
-        if options is not None and spike and is_real and self._generation_context.rank == 0:
+        if options is not None and spike and self._generation_context.rank == 0:
             note_option(options, spike, self._generation_context.resume_point.step)
 
     def begin_training(self, objects: Objects) -> None:

@@ -1,4 +1,4 @@
-"""Refuses a script that a recovery could not repeat, and verifies doubtful recoveries.
+"""Refuses a script that a recovery could not repeat, and compares the first repeated step.
 Begin to read at call.py.
 """
 
@@ -14,15 +14,17 @@ if TYPE_CHECKING:
     from resilient.core.state.protect import Protected
 
 REQUIRES = ("nan", "updates")
-"""The suspicions belong to a code version. Repeated steps may begin at a stored checkpoint, and
-must skip the same steps."""
+"""A step is comparable only with one of the same code, and only if it is not skipped."""
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     from resilient.ext.script_checks.call import CheckedCall
-    from resilient.ext.script_checks.evidence.recomputation import Evidence
+    from resilient.ext.script_checks.first_step.comparison import FirstSteps
 
-    return (CheckedCall(call),) if call.is_dry_run else (Evidence(call), CheckedCall(call))
+    context = call.context
+    if call.is_dry_run or context.is_trial or not context.client.has_agent:
+        return (CheckedCall(call),)
+    return FirstSteps(call), CheckedCall(call)
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:

@@ -1,8 +1,8 @@
-"""Keeps the suspicions of a job for its next start, or forgets them if the training is over."""
+"""Keeps what the checks know about the script for one training."""
 
+from resilient.core.checks import suspicions
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process.extension import WorkerExtension
-from resilient.ext.script_checks.evidence import recomputation
 from resilient.ext.script_checks.unsaved.variables import GlobalVariables
 
 
@@ -19,6 +19,4 @@ class ScriptChecksWorker(WorkerExtension):
 
     def close(self, rank: int, *, has_finished: bool) -> None:
         if has_finished:
-            recomputation.end_training(self.context, rank)
-        else:
-            recomputation.keep_for_next_start(self.context)
+            suspicions.clear()

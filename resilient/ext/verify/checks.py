@@ -61,8 +61,7 @@ class RepeatedSteps(CallExtension):
         self._call, self._every, self._steps = call, every, call.steps
         self._context, self._generation_context, self._protected = context, place, context.protected
         self._fields = self._protected.fields
-        self._precautions = place.resume_point.precautions
-        self._orders = VerifyPrecautions.of(self._precautions)
+        self._orders = VerifyPrecautions.of(place.resume_point.precautions)
         self._repetitions = context.extensions[VerifyWorker].repetitions
         generators = self._fields.generators
         self._place = CheckSite(place, call.device, context.node_directory, generators)
@@ -118,8 +117,6 @@ class RepeatedSteps(CallExtension):
     def _is_due(self, step: int) -> bool:
         """Return whether the ranks must verify this step."""
         first = self._orders.first_result
-        if step < (self._precautions.replayed_step or 0):
-            return False  # a check would end the generation, whose steps are compared anyway
         if first is not None and step <= first.step:
             return step == first.step
         is_first = step == self._generation_context.resume_point.step

@@ -26,7 +26,6 @@ from resilient.core.protocol.model import (
     ResumePoint,
     Slot,
     StateCopy,
-    Suspicion,
     Version,
     Worker,
     runs_of,
@@ -206,8 +205,6 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from(args)
     if issubclass(hint, enum.Enum):
         return st.sampled_from(hint)
-    if hint is Suspicion:
-        return st.builds(hint, _text, _text, _text)
     if hint is ServiceUse:
         return st.builds(hint, _any(int), _any(int), _any(float), _any(int))
     assert issubclass(hint, msgspec.Struct), hint

@@ -78,14 +78,11 @@ def test_no_way_to_move_a_saved_file_replaces_an_older_one(tmp_path, move):
 
 
 def test_the_best_file_is_no_copy_of_a_file_that_was_not_replaced(tmp_path):
-    """The code before the batches ends its skip while the steps of a recomputation go on."""
     last, best = tmp_path / "last.pt", tmp_path / "best.pt"
     torch.save(5, last)
     torch.save(4, best)
-    with ExitStack() as recomputation:
-        repeated_saves.skip(until=recomputation)
-        with ExitStack() as before_batches:
-            repeated_saves.skip(until=before_batches)
+    with ExitStack() as before_batches:
+        repeated_saves.skip(until=before_batches)
         torch.save(0, last)
         shutil.copy(last, best)
     assert (torch.load(last), torch.load(best)) == (5, 4)

@@ -1,8 +1,7 @@
 """Runs one row under `resilient-run`: converted.py OUT ROW LAYOUT [FAULT ...].
 
 A FAULT is one that `--inject` cannot cause: `stop:STEPS`, or a kill or an exception at a place
-that only recording.py knows. With `suspect`, each recovery has a harmless suspicion. With `noise`,
-the backward pass is not deterministic.
+that only recording.py knows. With `noise`, the backward pass is not deterministic.
 """
 
 import sys
@@ -11,7 +10,6 @@ from pathlib import Path
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import resilient
-from resilient.core.checks.suspicions import suspect
 from tests.jobs.equivalence.recording import add_noise, record, watch_optimizers
 from tests.jobs.equivalence.table import all_rows
 
@@ -22,8 +20,6 @@ def main(job, out, name, layout, *faults):
     stops = [int(fault.partition(":")[2]) for fault in faults if fault.startswith("stop:")]
     if stops:
         register_optimizer_step_post_hook(lambda *_: job.step + 1 in stops and job.stop())
-    if "suspect" in faults:
-        suspect("nothing", "a test says so", "")
     record(all_rows()[name], job, Path(out), layout, faults)
 
 

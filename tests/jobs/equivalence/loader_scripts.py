@@ -56,7 +56,7 @@ class Reshuffling(DataLoader):
     also_in=("fsdp", "gpu"),
     is_quick=True,
     is_stopped=True,
-    warns=(),
+    is_silent=True,
 )
 def kept_subclass(job):
     model, data = parallel(net(nn.Dropout(0.3))), Points()

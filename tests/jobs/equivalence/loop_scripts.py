@@ -205,7 +205,7 @@ def loop_row(more_places=""):
     """Ranks die before each of the first batches of epoch 1, and twice after its last one."""
     places = "rank=0,at=1.1 rank=1,at=1.0 rank=1,at=1.2"
     places += f" rank=0,at=1.after rank=1,at=1.after {more_places}"
-    return row(places, also_on=3, differs_on_fewer=RANDOM, warns=())
+    return row(places, also_on=3, differs_on_fewer=RANDOM, is_silent=True)
 
 
 @loop_row()

@@ -267,7 +267,7 @@ def hook_that_compresses(job):
     return fit(job, model)
 
 
-@row("rank=0,step=1 rank=1,step=7", is_stopped=True, without=("fewer", "resize"), warns=())
+@row("rank=0,step=1 rank=1,step=7", is_stopped=True, without=("fewer", "resize"), is_silent=True)
 def hook_with_a_state(job):
     model = DDP(net())
     state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2, min_compression_rate=0.5)
@@ -1044,7 +1044,7 @@ class Drifting(Noisy):
     is_stopped=True,
     without=("resize",),
     differs_on_fewer=RANDOM,
-    warns=(),
+    is_silent=True,
 )
 def lookahead(job):
     random.seed(job.rank)

@@ -36,8 +36,7 @@ class Row:
         refusal: words of the line that ends the job in its first steps, because a recovery could
             not restore the state of this script. Such a row needs no `kill`, and runs only in its
             last layout.
-        warns: those of `test_table.WARNINGS` that a kill causes. Without a fault, the ranks must
-            then print no line at all. None: the lines are not checked.
+        is_silent: the ranks must print no line without a fault, and no warning after a kill.
     """
 
     script: Script
@@ -51,7 +50,7 @@ class Row:
     differs_on_fewer: str = ""
     keeps_size: str = ""
     refusal: str = ""
-    warns: tuple[str, ...] | None = None
+    is_silent: bool = False
 
     @property
     def name(self) -> str:

@@ -3,7 +3,6 @@
 To run the sample of one row, call `pytest tests/jobs/equivalence -m 'not nightly' -k ROW`.
 """
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -31,26 +30,12 @@ OF_FRAMEWORKS = rows_of("framework_scripts")
 ROWS = list(all_rows().values())
 CELLS = [cell for row in ROWS for cell in cells_of(row)]
 SAMPLE = set(sample_of(ROWS))
-WARNINGS = ("these values",)
-
-
-class OtherWarnings(AssertionError):
-    """The result is right, but the job has not printed the warnings that its row names."""
-
-
-NEEDLESS_WARNING = pytest.mark.xfail(
-    reason="with noise, repeated steps cannot clear a harmless suspicion, so the job warns",
-    raises=OtherWarnings,
-    strict=True,
-)
 
 
 def case_of(cell: Cell, *, is_quick: bool, is_by_day: bool = True) -> Any:
     marks = [] if is_quick else [pytest.mark.slow if is_by_day else pytest.mark.nightly]
     if cell.row.name in OF_FRAMEWORKS:
         marks += NEEDS_FRAMEWORKS
-    if (cell.row.name, cell.fault, cell.mode) == ("two_phases", "kill", "noise"):
-        marks += [NEEDLESS_WARNING]
     if cell.layout == "gpu":
         marks += [pytest.mark.gpu, pytest.mark.skipif("torch.cuda.device_count() < 2")]
     return pytest.param(cell, id=cell.name, marks=marks)
@@ -83,7 +68,7 @@ def test_without_a_fault(runs: Runs, cell: Cell) -> None:
         assert_same_states(unbroken, runs.unbroken(cell.reference))
         if not (cell.layout == "exact" and cell.row.differs_on_fewer):
             assert_same_states(unbroken, original, TOLERANCE)
-    assert cell.row.warns is None or "resilient:" not in unbroken.stderr
+    assert not cell.row.is_silent or "resilient:" not in unbroken.stderr
 
 
 @for_cells_with("kill", "error")
@@ -91,31 +76,8 @@ def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
     original, broken = runs.original(cell), runs.broken(cell)
     assert_same_course(broken, original)
     assert_same_result(cell, broken, runs.unbroken(cell.reference) if cell.reference else original)
-    if cell.row.warns is not None:
-        said = "".join(re.findall(r"^resilient:.*", broken.stderr.lower(), re.M))
-        warns = tuple(words for words in WARNINGS if words in said)
-        if warns != cell.row.warns:
-            raise OtherWarnings(broken.stderr)
-
-
-KILLED = [its for its in CELLS if (its.fault, its.mode) == ("kill", "usual")]
-SUSPECTED_BY_DAY = "code_before_the_batches", "trainer", "lightning_with_dropout_and_buffers"
-
-
-@pytest.mark.parametrize(
-    "cell",
-    [case_of(its, is_quick=False, is_by_day=its.row.name in SUSPECTED_BY_DAY) for its in KILLED],
-)
-def test_repeated_steps_clear_a_harmless_suspicion(runs: Runs, cell: Cell) -> None:
-    """Each row must have the same checksums after a restore as after its repeated steps."""
-    broken = runs.broken(cell, "suspect")
-    assert_same_states(
-        broken, runs.unbroken(cell.reference) if cell.reference else runs.original(cell)
-    )
-    assert "to verify the recovery" in broken.stderr, broken.stderr
-    assert "have differed" not in broken.stderr and "cannot verify" not in broken.stderr, (
-        broken.stderr
-    )
+    assert "to verify the recovery" not in broken.stderr, broken.stderr
+    assert not (cell.row.is_silent and "these values" in broken.stderr.lower()), broken.stderr
 
 
 @for_cells_with("fewer")
@@ -125,6 +87,7 @@ def test_on_fewer_ranks(runs: Runs, cell: Cell) -> None:
         assert cell.row.keeps_size in shrunk.stderr, shrunk.stderr
         assert_same_result(cell, shrunk, original)
         return
+    assert "to verify the recovery" not in shrunk.stderr, shrunk.stderr
     assert len(shrunk.states) == len(original.states) - 1
     assert_same_global_batches(shrunk, original)
     assert shrunk.rates == original.rates, "the learning rates differ"

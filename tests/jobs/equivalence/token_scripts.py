@@ -45,18 +45,18 @@ class Uneven(IterableDataset):
         return (self.points[index] for index in self.order)
 
 
-@row(AROUND_THE_END, also_in=("fsdp",), is_stopped=True, warns=())
+@row(AROUND_THE_END, also_in=("fsdp",), is_stopped=True, is_silent=True)
 def tokens_of_a_stream(job):
     return fit_tokens(
         job, job.loader(lambda *place: Uneven(*place), 3, accumulate=3, normalization="step")
     )
 
 
-@row(AROUND_THE_END, also_on=3, is_stopped=True, warns=())
+@row(AROUND_THE_END, also_on=3, is_stopped=True, is_silent=True)
 def tokens_in_groups_that_the_loader_does_not_know(job):
     return fit_tokens(job, job.loader(Points(103 * job.first_world_size), 3, normalization="step"))
 
 
-@row(AROUND_THE_END, without=("fewer", "resize"), is_stopped=True, warns=())
+@row(AROUND_THE_END, without=("fewer", "resize"), is_stopped=True, is_silent=True)
 def tokens_of_a_kept_loader(job):
     return fit_tokens(job, job.loader(DataLoader(Uneven(job.rank, 2), 3), accumulate=3))

@@ -114,8 +114,6 @@ class Checks:
     # ------------------------------------------------------------ the stream
 
     def on_change(self, change: ch.Change) -> None:
-        if isinstance(change, ch.Published):
-            self.cluster.recomputations.on_plan(change.plan)
         self.outcome_checks.on_change(change)
         self.disk_checks.on_change(change)
         match change:
@@ -210,9 +208,8 @@ class Checks:
             newest = max([newest, *held, self.cluster.disk.newest() or -1])
             if process.stage != "gone":
                 surest = max([surest, *held])
-        goes_back = self.cluster.recomputations.hidden_step is not None
         self.ensure(
-            resume_point.step >= surest or goes_back,
+            resume_point.step >= surest,
             "resume_point",
             f"{name} resumes from {resume_point.step}, but a rank has {surest}",
         )
@@ -308,8 +305,6 @@ class Checks:
         known = [copy for p in processes for copy in p.agent.reported_memory]
         known += [copy for p in processes if p.stage != "gone" for copy in self.trusted(p)]
         step = self.newest(known, base)
-        if self.cluster.recomputations.hidden_step is not None:  # any older checkpoint will do
-            return self.newest([c for p in processes for c in p.copies() + p.agent.memory], base)
         self.ensure(
             step <= plan.resume_point.step,
             "memory checkpoints",

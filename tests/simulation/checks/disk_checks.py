@@ -112,9 +112,6 @@ class DiskChecks:
         disk, promise = self.cluster.disk, "no training is discarded"
         wrong = sorted(set(StoragePoint.of(point).damaged_steps) - self._found_damaged)
         self.checks.ensure(not wrong, promise, f"{name} takes {wrong} for damaged")
-        if self.cluster.recomputations.hidden_step is not None:
-            self.has_had_copy &= point.kind is not ResumeKind.INITIAL
-            return
         skipped = [
             step for step in self._unread if step > point.step and self.checks.must_use_disk(step)
         ]

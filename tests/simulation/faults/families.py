@@ -19,7 +19,6 @@ from tests.simulation.features.jobs import (
     with_growth,
     with_notices,
     with_roll_backs,
-    with_suspicions,
     with_updates,
 )
 
@@ -33,7 +32,6 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "growth": (with_growth, "nodes that join a running job, and a stop"),
     "roll-backs": (with_roll_backs, "calls of `job.roll_back`, --roll-back and --resume-from"),
     "updates": (with_updates, "calls of `resilient update`, with good and with bad code"),
-    "suspicions": (with_suspicions, "recoveries that repeat steps to verify themselves"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
     "records": (with_lost_records, "sections, and records that are lost"),

@@ -230,7 +230,6 @@ class Settings:
             next step, "raises" an error, or "ignores" the notice. "": it gets no notice.
         roll_back, resume_from: the values of these options, or 0.
         is_calm: see features/jobs.py.
-        suspicion: the steps that each recovery repeats are equal ("harmless"), or are "noisy".
         reads_rank: the script reads its rank before the train function.
         has_devices: each rank has a device of its own.
         has_one_fault: see `with_bad_machine`.
@@ -257,7 +256,6 @@ class Settings:
     roll_back: int = 0
     resume_from: int = 0
     is_calm: bool = False
-    suspicion: str = ""
     reads_rank: bool = False
     has_devices: bool = False
     has_one_fault: bool = False

@@ -139,23 +139,6 @@ def with_updates(seed: int, num_nodes: int) -> Job:
     return chosen, sorted(faults, key=lambda fault: fault.at_s)
 
 
-def with_suspicions(seed: int, num_nodes: int) -> Job:
-    """Return a job that repeats steps after each recovery. Faults also come in these steps."""
-    rng, chosen = Random(f"{seed}/suspicions"), settings(seed, num_nodes)
-    chosen = dataclasses.replace(
-        chosen,
-        config=replace(chosen.config, makes_copies=True),
-        memory_steps=rng.choice([4, 10]),
-        suspicion=rng.choice(["harmless", "harmless", "noisy"]),
-    )
-    events = [_one(rng, "crash", at_s, num_nodes, 0.0) for at_s in _times_s(rng)]
-    chosen, faults = _with_faults(seed, rng, chosen, events, "drain")
-    for event in events * (seed % 2):
-        at_s = event.at_s + rng.uniform(1.0, 5 + 8 * chosen.step_s)
-        faults.append(_one(rng, rng.choice([*_FOLLOWERS, "drain"]), at_s, num_nodes, 0.2))
-    return chosen, sorted(faults, key=lambda fault: fault.at_s)
-
-
 def _times_s(rng: Random) -> list[float]:
     """Return the times of the events. A calm job recovers from each one before the next."""
     return [round(at_s + rng.uniform(0.0, 10.0), 3) for at_s in (15.0, 55.0, 95.0)]

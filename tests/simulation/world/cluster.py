@@ -20,7 +20,6 @@ from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
 from tests.simulation.features.drains import Drains
 from tests.simulation.features.notices import Notices
-from tests.simulation.features.recomputations import Recomputations
 from tests.simulation.features.records import Records
 from tests.simulation.features.roll_backs import SimulatedRollBacks
 from tests.simulation.features.updates import Updates
@@ -156,7 +155,6 @@ class Cluster:
         self.notices = Notices(self)
         self.updates = Updates(self)
         self.roll_backs = SimulatedRollBacks(self)
-        self.recomputations = Recomputations(self)
         self.machines = Machines(self)
         self.outage = SimulatedOutage(self, faults)
         self.numbers = Numbers(self)

@@ -298,8 +298,6 @@ class GenerationModel:
             self._stepping = False
             self._stalled()
             return
-        if self.cluster.recomputations.some_leave(self):
-            return
         if self.cluster.updates.breaks(self) or self._begin_section():
             return
         if self._awaits_copy() or self.cluster.roll_backs.some_ask(self) or self._finds_something():

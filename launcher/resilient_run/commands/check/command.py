@@ -20,12 +20,10 @@ from subprocess import DEVNULL
 
 import msgspec
 
-from resilient.core.protocol.model import Suspicion
 from resilient.core.stderr import printable
 from resilient.errors import ConfigError
 from resilient.ext.inject.check_records import Recording, Role, TrialRun, read_recording
 from resilient.ext.inject.messages import CHECK_VARIABLE
-from resilient.ext.script_checks.evidence.lists import describe, without
 from resilient_run.commands.adapt.launchers import launcher_of
 from resilient_run.commands.check import forks
 from resilient_run.commands.check.compare import (
@@ -78,11 +76,6 @@ ADVICE = {
     "fewer, samples": "The global batch changes with the number of ranks. Let job.loader() divide "
     "the data, and do not let the dataset or collate_fn depend on the rank or the batch size.",
 }
-SUSPECTED = (
-    "A recovery may not restore the following values. So each recovery repeats some steps, and the "
-    "job ends if their result differs. To save this time, protect the values, or pass the names of "
-    "harmless ones to job.mark_handled()."
-)
 NOT_ON_FEWER = (
     "You can also keep the number of ranks fixed: pass --fixed-size here, and neither --nnodes "
     "MIN:MAX, --replace no nor --min-world-size to resilient-run."
@@ -158,7 +151,6 @@ class Checkup:
         self._trial = TrialRun(options.steps)
         self._demand = Demand()
         self._notes: list[str] = []
-        self._suspicions: set[Suspicion] = set()
         self._is_safe = True
         self._has_kept_size = False  # in the run that was to lose a rank
 
@@ -225,10 +217,6 @@ class Checkup:
     def _print_notes(self) -> None:
         for note in dict.fromkeys(self._notes):
             print("\n" + printable(note if "\n" in note else textwrap.fill(note, 100)))
-        if self._suspicions:
-            print("\n" + textwrap.fill(SUSPECTED, 100))
-            for sentences in describe(without(self._suspicions, ())):
-                print(printable(textwrap.fill(f"* {sentences}", 100, subsequent_indent="  ")))
 
     def _not_run(self, reference: Recording, stop_step: int) -> Iterator[str]:
         """Yield what a real job may do, and no run of this check has done."""
@@ -410,7 +398,6 @@ class Checkup:
                 if settings.stop_step is not None:
                     forks.close()
             recording = read_recording(*starts)
-        self._suspicions.update(recording.suspicions)
         num_faults = len(recording.headings) - len(starts)
         hits_service = any(":service=" in option for option in fault)  # no rank may notice this
         if hits_service and any("did not happen" in line for line in lines):

@@ -61,10 +61,9 @@ class SymptomAvoided(NamedTuple):
 
 
 class EndBegun(NamedTuple):
-    """`ending.end` has decided or changed the outcome. It explains the attributes."""
+    """`ending.end` has decided or changed the outcome. It explains the attribute."""
 
     has_time: bool
-    is_precaution: bool
 
 
 class CutShort(NamedTuple):

@@ -32,7 +32,6 @@ from resilient.core.protocol.model import (
     Plan,
     PointExtra,
     PrecautionsExtra,
-    ResumePoint,
     Slot,
     Symptom,
     Wait,
@@ -295,9 +294,6 @@ class Policy:
 
     # ---------------------------------------------------------------- the next plan
 
-    def prepare_recovery(self, draft: DecisionDraft) -> None:
-        """Give up or save copies of the state before each look for the resume point."""
-
     def delays_recovery(self, draft: DecisionDraft) -> bool:
         """Take over with a wait of the policy, before anything else is done for the next plan."""
         return False
@@ -309,10 +305,6 @@ class Policy:
     def look_up(self, state: JobState, search: Search, now_s: float) -> SearchResult | None:
         """Return what the job must do to find a checkpoint outside of the memory of its nodes."""
         return None
-
-    def needs_no_newer_step(self, state: JobState, point: ResumePoint | None) -> bool:
-        """Return whether the job goes back anyway, so that it waits for no node that is cut off."""
-        return False
 
     def without_resume_point(self, state: JobState) -> Act | BeginAgain | None:
         """Return what follows if the policy has taken the job back, and no step is old enough."""

@@ -1,4 +1,4 @@
-"""Refuses a script that a recovery could not repeat, and verifies doubtful recoveries.
+"""Refuses a script that a recovery could not repeat, and compares the first repeated step.
 Begin to read at policy.py.
 """
 
@@ -11,8 +11,6 @@ if TYPE_CHECKING:
     from resilient_run.core.decisions.policy import Policy
     from resilient_run.options import Options
 
-REQUIRES = ("nan",)
-
 
 def create_policy(config: Config) -> Policy:
     from resilient_run.ext.script_checks.policy import ScriptChecksPolicy
@@ -24,4 +22,4 @@ def preloaded_modules(options: Options) -> Iterator[str]:
     yield "resilient.ext.script_checks.worker"
     yield "resilient.ext.script_checks.call"
     yield "resilient.ext.script_checks.state"
-    yield "resilient.ext.script_checks.evidence.recomputation"
+    yield "resilient.ext.script_checks.first_step.comparison"

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from resilient.core.places import Place, place_of
 from resilient.core.protocol.model import Outcome
-from resilient.core.protocol.storage import GIVEN_UP, CheckpointOptions, ClaimStatus
+from resilient.core.protocol.storage import GIVEN_UP, CheckpointOptions, ClaimStatus, next_step_name
 from resilient.errors import CheckpointError, ConfigError
 from resilient_run.core.exit_codes import CannotBegin
 from resilient_run.core.lifeline import Lifeline
@@ -148,20 +148,31 @@ class CheckpointCopies:
 
         return await asyncio.wrap_future(in_thread(look))
 
+    async def _has_next_step(self, step: int) -> bool:
+        """Return whether the file beside a checkpoint is there. It may come after the upload."""
+
+        def look() -> bool:
+            with suppress(OSError):
+                return self._checkpoints.place.has(next_step_name(step))
+            return False
+
+        return await asyncio.wrap_future(in_thread(look))
+
     async def _upload_all(self) -> None:
-        copied, last_error, wait_s = 0, "", POLL_S
+        copied, last_error, wait_s = (0, False), "", POLL_S
         while not (await asyncio.wait([self._ending], timeout=wait_s))[0]:
             if (step := self._step_to_upload()) is None:
                 continue
             # Until the job has gone back, the newest checkpoint is one that it gives up.
             chosen, has_returned = await self._look()
-            if chosen > 0 or (step == copied and not has_returned):
+            present = step, copied == (step, True) or await self._has_next_step(step)
+            if chosen > 0 or (present == copied and not has_returned):
                 continue
             error = await self._transfer("upload", self._checkpoints, self._url)
             if error and error != last_error:
                 self._say(f"the latest checkpoint was not copied to {self._url}: {error}")
             if not error:
-                copied = step
+                copied = present
             last_error, wait_s = error, RETRY_S if error else POLL_S
 
     async def _upload_last(

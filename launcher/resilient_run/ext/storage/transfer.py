@@ -17,7 +17,7 @@ import msgspec
 
 from resilient.core.places import DiskPlace, Place, fence, place_of
 from resilient.core.places.place import try_out
-from resilient.core.protocol.storage import GIVEN_UP, CheckpointOptions
+from resilient.core.protocol.storage import GIVEN_UP, CheckpointOptions, next_step_name
 from resilient.core.protocol.wire import FROZEN
 from resilient.core.state.disk import checkpoint_catalog, checkpoint_retention
 from resilient.core.state.disk.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
@@ -78,6 +78,12 @@ def copy(source: Folder, directory: Place, start_id: int = 0) -> None:
         target.publish(index, text)
 
 
+def _copy_next_step(step: int, source: Place, target: Place) -> None:
+    """Copy the file beside a checkpoint, if the job has made the step after it."""
+    with suppress(FileNotFoundError):
+        target.put(name := next_step_name(step), source.read(name))
+
+
 def _newest_complete(directory: Place) -> Folder | None:
     return next(
         (folder for folder in checkpoints_in(directory) if folder.index_if_complete()), None
@@ -96,6 +102,7 @@ def upload(options: CheckpointOptions, storage: Place, start_id: int = 0) -> Non
             raise
         return upload(options, storage, start_id)  # the job has removed it for newer ones
     fence.check(storage, start_id)
+    _copy_next_step(newest.step, options.place, storage)
     _give_up(options.place, storage, returns)  # only now, so that a checkpoint counts at any time
     checkpoint_retention.prune(storage, options.keep, options.keep_every)
     if options.keep_every:
@@ -169,6 +176,7 @@ def download(options: CheckpointOptions, storage: Place) -> None:
             print(f"downloading step {stored.step} from {storage}, because {directory} lacks it")
             try:
                 copy(stored, directory)
+                _copy_next_step(stored.step, storage, directory)
                 newest = stored
                 break
             except CheckpointCorrupt as error:

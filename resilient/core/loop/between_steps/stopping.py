@@ -47,7 +47,7 @@ class Stopping(StepHooks):
 
     def stop(self, site: CallSite = ()) -> None:
         steps, checkpoints = self._steps, self._steps.checkpoints
-        checkpoints.must_stop |= not any(one.ignores_stop() for one in self._extensions)
+        checkpoints.must_stop = True
         self._stop_place = self._place_in_loop
         if not steps.is_protected:  # no checkpoint will be taken
             checkpoints.stop_if_due()

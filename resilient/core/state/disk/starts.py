@@ -62,11 +62,6 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     Raises:
         CheckpointUnreadable: the directory cannot be changed.
     """
-    if point.precautions.replayed_step is None:  # else the newer checkpoint is the good one
-        _leave_newer(options, point)
-
-
-def _leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     is_chosen, goes_back = bool(options.chosen_step()), point.precautions.goes_back
     if is_chosen or goes_back or StoragePoint.of(point).damaged_steps:
         try:

@@ -54,7 +54,12 @@ from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.owners import Owners, heirs_of, object_of, only, without
 from resilient.core.state.parts import Hashes, Part, as_part
 from resilient.core.state.small_state.rank_state import RankState
-from resilient.core.state.small_state.record import num_sections_in, outline_of, without_generators
+from resilient.core.state.small_state.record import (
+    as_amended,
+    num_sections_in,
+    outline_of,
+    without_generators,
+)
 from resilient.core.state.snapshot import StateSnapshot, on_device
 from resilient.core.state.tensor_memory import allocate, is_own_memory
 from resilient.errors import CheckpointMissing, ConfigError
@@ -681,6 +686,7 @@ class Restoration:
         if self._has_peers:
             found += self._exchange_records(_newest_by_rank(found, mesh), self._inherited(found))
         data = _newest_by_rank(found, mesh).get(rank) or self._of_other_mesh(found, own)
+        data = data and as_amended(data, found)
         generators_of = None
         axes = own_axes or Axes.usual(mesh)
         has_groups = axes.first_of_group(self._size - 1) < self._size - 1

@@ -32,7 +32,6 @@ class ValueSummary(msgspec.Struct, frozen=True, array_like=True):
         buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
         large: the values and buffers that are too large for a record.
         gone: the ranks whose records are gone.
-        is_flagged: see `RankState.flag`.
     """
 
     checksums: dict[str, int] | None
@@ -40,7 +39,6 @@ class ValueSummary(msgspec.Struct, frozen=True, array_like=True):
     buffers: dict[str, int] = {}
     large: frozenset[str] = frozenset()
     gone: Spans = ()
-    is_flagged: bool = False
 
 
 EMPTY = ValueSummary({}, frozenset())
@@ -110,7 +108,6 @@ def _merged(encoded: Collection[bytes]) -> ValueSummary:
         {key: number for summary in summaries for key, number in summary.buffers.items()},
         frozenset[str]().union(*(summary.large for summary in summaries)),
         spans(gone),
-        any(summary.is_flagged for summary in summaries),
     )
 
 

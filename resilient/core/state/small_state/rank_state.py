@@ -93,9 +93,8 @@ class RankState:
     Attributes:
         epoch_start, of_loaders, early_hooks: go into the next records. They are replaced, and
             never changed.
-        files: see `RankRecord`.
-        before_record: functions that bring `of_loaders` and `files` up to date.
-        flag, was_flagged: a function that `settle` calls, and whether it was true on any rank.
+        files, next_step: see `RankRecord`.
+        before_record: functions that bring `of_loaders`, `files` and `next_step` up to date.
 
     Args:
         note: is called with each line that the user should read.
@@ -116,8 +115,7 @@ class RankState:
         self.files = b""
         self.before_record: list[Callable[[], None]] = []
         self.early_hooks: tuple[str, ...] = ()
-        self.flag: Callable[[], bool] = bool
-        self.was_flagged = False
+        self.next_step = b""
         self.fields = ProtectedFields(keeps_buffers=not has_derived_random)
         self.records = RecordLog(note, store)
         self._comparison = RankComparison(self.fields)
@@ -139,6 +137,7 @@ class RankState:
     ) -> None:
         """Take a place in a generation, with these objects; see `ProtectedFields.attach`."""
         self._rank, self._layout, self._generation = rank, layout, generation
+        self.next_step = b""
         self.fields.attach(objects, others, protected, optimizers)
         self._new, self.early_hooks = {}, ()
 
@@ -205,6 +204,7 @@ class RankState:
             generation=self._generation,
             of_loaders=self.of_loaders,
             files=self.files,
+            next_step=self.next_step,
             early_hooks=self.early_hooks,
         )
 
@@ -327,9 +327,7 @@ class RankState:
         else:
             values = without_buffers(own.values)
             summary = ValueSummary({key: zlib.crc32(data) for key, data in values.items()}, known)
-        summary = replace(summary, is_flagged=self.flag())
         of_all = self._comparison.exchange(None if summary == EMPTY else summary, group)
-        self.was_flagged = of_all.is_flagged
         is_resized = reference.layout != self._layout
         if of_all.gone and not is_resized and (names := self._of_each_rank().difference(handled)):
             raise RecordsLost(LostRecords(step, of_all.gone), names)

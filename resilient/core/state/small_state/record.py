@@ -71,6 +71,8 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         early_hooks: the paths at which the script has changed the hooks between `job.protect` and
             its first checkpoint. The next call must do so again.
         files: the files that the script has used on this rank; see files/known.py.
+        next_step: what an extension knows about the step after this one. It is the only field that
+            may grow after the checkpoint; see `RecordLog.amend`.
     """
 
     generators: Generators = Generators()
@@ -85,6 +87,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     digests: tuple[StateDigest, ...] = ()
     early_hooks: tuple[str, ...] = ()
     files: bytes = b""
+    next_step: bytes = b""
 
 
 class Outline(msgspec.Struct, frozen=True, array_like=True):
@@ -160,6 +163,13 @@ def num_sections_in(metadata: Metadata) -> int:
 def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
     """Return the first of these records for each number of sections."""
     return {outline_of(data).num_sections: data for data in reversed(list(records))}
+
+
+def as_amended(record: bytes, others: Iterable[bytes]) -> bytes:
+    """Return the one of the others that `RecordLog.amend` has made of a record, or else the
+    record."""
+    longer = (data for data in others if len(data) > len(record))
+    return next((data for data in longer if outline_of(data) == outline_of(record)), record)
 
 
 def with_values_of(record: bytes, earlier: bytes) -> bytes:

@@ -11,6 +11,8 @@ all records of the resume point that it can read, and each rank gets the one for
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from resilient.core.protocol.model import StateCopy, Version
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.state.encoding import encode
@@ -48,6 +50,7 @@ class RecordLog:
         self.may_publish: Callable[[int], bool] = lambda step: True
         self._note, self._node_store = note, store
         self._sender: RecordSender | None = None
+        self._label = StateCopy(0)  # of `checkpoint`
         self._has_warned = False
 
     @property
@@ -72,7 +75,7 @@ class RecordLog:
         Each rank calls this before the vote on the checkpoint. So if any rank has confirmed the
         checkpoint, all records are stored. This waits neither for a rank nor for the next node.
         """
-        self.checkpoint, version = record, label.version
+        self.checkpoint, self._label, version = record, label, label.version
         earlier = [item for item in self.in_process.items() if item[0] < version]
         self.in_process = dict([*earlier, (version, record)][-NUM_IN_PROCESS:])
         if (store := self._node_store) is None or not self.may_publish(label.step):
@@ -91,6 +94,10 @@ class RecordLog:
         if self._sender is not None:
             kept = {*self.in_process, *(image.label.version for image in store.records())}
             self._sender.send(label, record.rank, data, kept)
+
+    def amend(self, next_step: bytes) -> None:
+        """Store the newest record again, with another `RankRecord.next_step`."""
+        self.store(self._label, replace(self.checkpoint, next_step=next_step))
 
     def send_to(self, sender: RecordSender) -> None:
         """Send the records to the next node, until `end_sending`."""

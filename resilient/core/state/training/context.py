@@ -33,7 +33,6 @@ class RankContext:
         page, note, memory_checkpoints: see `Protected`.
         holder: writes the result of a training, and the state for a new process.
         checkpoint_directory: has the checkpoints on disk. "": the job has none.
-        after_disk_checkpoint: functions that are called when one of them has begun.
         extensions: those of the state.
         needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
@@ -61,7 +60,6 @@ class RankContext:
     memory_checkpoints: MemoryCheckpoints | None
     holder: ImageHolder
     checkpoint_directory: str = ""
-    after_disk_checkpoint: list[Callable[[], None]] = field(default_factory=list)
     extensions: StateExtensions = field(default_factory=StateExtensions)
     needs_first_weights: bool | None = None
     local_group: int | None = None

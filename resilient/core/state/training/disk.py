@@ -9,17 +9,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from resilient.core.places import fence
+from resilient.core.places import fence, place_of
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import ResumeKind, ResumePoint
-from resilient.core.protocol.storage import Persist
+from resilient.core.protocol.storage import Persist, next_step_name
 from resilient.core.state.disk import checkpoint_retention, checkpoint_writer
 from resilient.core.state.disk.checkpoint_catalog import checkpoints_in, is_superseded
 from resilient.core.state.disk.checkpoint_files import DiskRequest, attempt_name
 from resilient.core.state.encoding import encode
 from resilient.core.state.extension import objection_of
 from resilient.core.state.parts import Part
-from resilient.core.state.small_state.record import outline_of
+from resilient.core.state.small_state.record import as_amended, outline_of
 from resilient.core.state.training.context import RankContext
 from resilient.core.state.training.live import LiveState
 from resilient.core.state.training.memory import MemorySaver
@@ -99,6 +99,24 @@ class DiskSaver:
                     self._context.note(text)
                 return False
         return True
+
+    def write_next_step(self, step: int, data: bytes) -> None:
+        """Put what the records of a checkpoint lack of their `next_step` into a file beside it.
+        The training does not wait for the storage, and can do without this file."""
+
+        def write() -> None:
+            with suppress(OSError, ConfigError):
+                fence.check(self.directory, self.start_id)
+                place_of(self.directory).put(next_step_name(step), data, is_durable=False)
+
+        threading.Thread(target=write, daemon=True).start()
+
+    def read_next_step(self, step: int) -> bytes:
+        """Return the content of this file, or nothing."""
+        try:
+            return place_of(self.directory).read(next_step_name(step))
+        except OSError:
+            return b""
 
     # ------------------------------------------------------------ writing
 
@@ -185,8 +203,6 @@ class DiskSaver:
         self._write_record_in_background(step)
         for request in uncopied:
             self._write_without_copy(request, step)
-        for call in self._context.after_disk_checkpoint:
-            call()
 
     def persist_last(
         self, order: Persist, request: DiskRequest, is_stale: Callable[[], bool] = lambda: False
@@ -232,7 +248,8 @@ class DiskSaver:
         step = order.step
         for label in sorted(order.copies, key=lambda label: -label.shard):
             part = self._sources.open(label)
-            placement, record = part.manifest.placement, part.metadata.record
+            placement = part.manifest.placement
+            record = as_amended(part.metadata.record, self._records.offer(step))
             outline = outline_of(record)
             rank, num_sections = outline.rank, outline.num_sections
             checkpoint_writer.write_record(request.directory, step, rank, record, num_sections)

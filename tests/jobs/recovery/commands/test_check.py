@@ -106,13 +106,6 @@ def test_a_script_that_the_job_refuses_fails_the_check(check):
 
 
 @pytest.mark.slow
-def test_the_suspected_values_are_listed(check):
-    script = SCRIPT.parents[3] / "ext" / "script_checks" / "jobs" / "evidence_script.py"
-    code, _, text = check(TWO, "--steps=6", script, only=("rank 1",))
-    assert code == 0 and "* helper.count: it is an iterator" in text, text
-
-
-@pytest.mark.slow
 def test_the_table_of_paths(check):
     code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer")
     assert "after 4 steps" in text, text

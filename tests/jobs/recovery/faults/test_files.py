@@ -20,8 +20,7 @@ def assert_same_result(run, reference):
     "loop", [(), pytest.param(("--commit",), marks=pytest.mark.slow)], ids=["loader", "commit"]
 )
 def test_faults_around_the_files_change_nothing(launch, unbroken, loop):
-    """Steps 39 and 79 load the best weights, and replace them. With code after `job.commit()`, the
-    job also repeats older steps, to verify each recovery."""
+    """Steps 39 and 79 load the best weights, and replace them."""
     faults = "1:39:saved", "01:59:end", "0:80:end", "0:95:end"
     arguments = *loop, "--die", *faults
     run = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()

@@ -46,7 +46,7 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, has_time: bool =
     draft.set(ending=replace(ending, outcome=outcome, reason=reason))
     draft.enter(Phase.COLLECTING)
     has_time = has_time or outcome is Outcome.DONE
-    tell(draft, news.EndBegun(has_time, ending.is_precaution))
+    tell(draft, news.EndBegun(has_time))
     advance_ending(draft)
 
 

@@ -163,10 +163,6 @@ def notice_shards(draft: DecisionDraft) -> None:
 def advance(draft: DecisionDraft) -> None:
     """Publish the next plan, or do what it needs."""
     installed = policies(draft.state)
-    for policy in installed:
-        policy.prepare_recovery(draft)
-        if draft.state.ending is not None:
-            return  # the policy saves the state first
     notice_shards(draft)
     if any(policy.delays_recovery(draft) for policy in installed):
         return
@@ -463,8 +459,6 @@ def _replace_late_readers(
 
 
 def _for_newer_step(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
-    if any(policy.needs_no_newer_step(state, found.resume_point) for policy in policies(state)):
-        return None
     if found.resume_point is None and state.is_distrusted and _has_had_no_copy(state):
         return None  # the job has given up all copies but checkpoints, and no node has one
     if _is_known_to_be_newest(state, found.resume_point):
