@@ -451,7 +451,6 @@ class Job:
         optimizer is protected, each call counts as one step. The call only counts the step, and the
         job chooses which steps get a checkpoint.
         """
-        self._call.steps.notice_early_commit()
         self._call.commit(site_of(sys._getframe(1)))
 
     def skip(self) -> None:

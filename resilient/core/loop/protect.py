@@ -66,7 +66,8 @@ def protect(
     objects = _with_own_objects(call, adapters.declare(objects), create_loop)
     call.loaders.check_resize()
     _check_mesh_shrinks(call)
-    _end_set_up(call, objects)
+    if call.initial_globals is not None:
+        call.initial_globals.end_set_up(restored_ids(objects))
     _check_shards_keep_size(call, objects)
     for extension in extensions:
         extension.check_objects(objects)
@@ -195,15 +196,6 @@ def _check_mesh_shrinks(call: TrainCall) -> None:
     if not any(series.largest(place.world_size - 1) for series in listed):
         why = f"the script has no mesh for fewer than {place.world_size} ranks"
         context.client.send(ev.SizeFixed(wire.SELF, place.generation, why))
-
-
-def _end_set_up(call: TrainCall, objects: Objects) -> None:
-    if call.initial_globals is None:
-        return
-    call.initial_globals.end_set_up(restored_ids(objects))
-    context = call.generation_context
-    place = context.rank, context.world_size, context.mesh, call.is_dry_run
-    call.context.first_call.compare_settings(objects, place)
 
 
 def _check_shards_keep_size(call: TrainCall, objects: Objects) -> None:

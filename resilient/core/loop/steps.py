@@ -577,16 +577,6 @@ class Steps:
             self.checkpoints.confirm()
             self.checkpoints.stop_if_due()
 
-    def notice_early_commit(self) -> None:
-        """Suspect a script that calls `job.commit` for each microbatch, as if it were a step."""
-        if self.optimizers and not (self.is_made or self.has_loaders or self.step):
-            suspect(
-                "job.step",
-                "it counts optimizer steps, but the script also calls job.commit() before one, so "
-                "a loop over microbatches that begins at job.step repeats data",
-                "Put all microbatches of a step into one pass of the loop",
-            )
-
     # ------------------------------------------------------------ between two steps
 
     def run_between_steps(self) -> None:

@@ -12,11 +12,10 @@ of ranks, and needs no copy from a lost node.
 from collections.abc import Mapping
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 from torch.distributed import Store
 from torch.optim import Optimizer
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.state.objects.protectable import Replicated
 from resilient.errors import ConfigError
 
@@ -26,8 +25,6 @@ NAME = "job.first_call"
 CHOICE = "choice:"
 """The beginning of the keys in `FirstCall.choices`."""
 
-_MAX_SUSPECTED = 10
-_OF_COMPILER = "_torchdynamo"  # it keeps the addresses of objects in the modules
 _CLASS = "class"
 _EDITED = "edited:"
 _SEED_KEY = "first_call/seed"
@@ -50,31 +47,6 @@ class FirstCall(Replicated):
         self.built: dict[str, str] = {}
         self.choices: dict[str, str] = {}
         self._edited: dict[str, str] = {}  # what the user has changed, by `_EDITED` and the name
-        self._settings: dict[object, dict[str, str]] = {}  # of this process, by its place
-
-    def compare_settings(self, objects: Mapping[str, Any], place: object) -> None:
-        """Suspect each number in a module that differs from that of the last set-up at this place.
-
-        This shows the effect of state that `InitialGlobals` cannot see. A clock or a file can have
-        the same effect, which a new process would not avoid.
-        """
-        now = {
-            f"{path}.{key}": repr(value)
-            for name, top in objects.items()
-            if isinstance(top, nn.Module)
-            for path, module in top.named_modules(prefix=name)
-            for key, value in vars(module).items()
-            if type(value) in (int, float) and not key.startswith(_OF_COMPILER)
-        }
-        last, self._settings = self._settings.get(place, {}), {place: now}
-        for path in [path for path in now if last.get(path, now[path]) != now[path]][
-            :_MAX_SUSPECTED
-        ]:
-            suspect(
-                path,
-                f"the setup has made it {now[path]}, but {last[path]} in its last call",
-                "If this value depends on the state of a library, use --new-processes",
-            )
 
     def offer_seed(self, store: Store) -> None:
         """Put the seed into the store of a generation, if it is known to be that of the state."""

@@ -11,7 +11,7 @@ The rule has two exceptions:
 * **What an import changes stays,** because Python imports a module only once in a process. So the
   changes of an import in the train function become a part of the first values.
 * **A variable's container that the preamble has left empty stays as it is.** It exists to collect
-  something, such as all losses, which the script would lose. Such a *collector* is suspected.
+  something, such as all losses, which the script would lose. It is called a *collector*.
 
 `job.build` leaves out a factory in the second call. So it repeats the `Effects` of this factory.
 """
@@ -29,7 +29,6 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.packages import Packages
 from resilient.core.patches import around, patch
 from resilient.core.setup import switches
@@ -112,7 +111,6 @@ class InitialGlobals:
         self._removed_handlers: list[tuple[logging.Logger, logging.Handler]] = []
         self._probe: list[None] | None = None  # an object that is as old as the last call
         self._stuck = ""  # the path of a value that cannot be set back
-        self._named: set[Holder] = set()  # the collectors that are suspected
         self._import_patch = ExitStack()
         self._caller = 0, 0  # the process and the thread
 
@@ -207,17 +205,10 @@ class InitialGlobals:
         if holder.write is None and (self._stuck or holder.is_unread):
             self.is_unsure |= not self._stuck
             return holder.path
-        names = [] if holder in self._named else list(holder.changes(holder.first))
-        names = [name for name in names if name in holder.first or not holder.keeps_new_names]
-        if names and holder.is_collector:
-            suspect(
-                holder.path,
-                "it keeps what the last call of the train function has put into it, but is empty "
-                "in a new process",
-                "If the training needs it, create it in the train function, or protect it",
-            )
-            self._named.add(holder)
+        if holder.is_collector:
             return ""
+        names = list(holder.changes(holder.first))
+        names = [name for name in names if name in holder.first or not holder.keeps_new_names]
         if names and holder.write is not None:
             self.has_set_back |= holder not in self._switches
             holder.set_back(names)

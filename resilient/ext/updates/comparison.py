@@ -5,7 +5,7 @@ have more modules than the others.
 """
 
 import json
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Sequence
 
 from resilient.errors import ConfigError
 from resilient.ext.updates.inputs import KEPT, NEWER
@@ -17,24 +17,10 @@ def own_description() -> bytes:
     return json.dumps(CODE.describe(), sort_keys=True).encode()
 
 
-def own_set_up_end_ns() -> int:
-    """See `SetUpFiles.first_end_ns`."""
-    return 0 if CODE.inputs is None else CODE.inputs.first_end_ns()
-
-
-def judge_inputs(set_up_ends_ns: Iterable[int], unchanged: Collection[str]) -> None:
-    """Suspect the changed inputs of this rank, given the reports of all ranks and `compare`."""
-    if CODE.inputs is not None:
-        CODE.inputs.decide(min(filter(None, set_up_ends_ns), default=0), unchanged)
-
-
-def compare(descriptions: Sequence[bytes]) -> set[str]:
+def compare(descriptions: Sequence[bytes]) -> None:
     """Raise ConfigError if two ranks run different code, or have read an edited and a kept file.
 
     A file that no rank keeps may differ. It is newer than the job, so the script may have made it.
-
-    Returns:
-        The keys of the text files that some rank keeps. All ranks have read this content.
     """
     ranks: dict[str, dict[str, int]] = {}  # for each name, the first rank with each value
     kept = set()
@@ -60,4 +46,3 @@ def compare(descriptions: Sequence[bytes]) -> set[str]:
                 f"rank {second}. Start the job again with the same files and packages on all "
                 f"nodes{advice}"
             )
-    return {name.removesuffix(KEPT) for name in ranks if name.endswith(KEPT)}

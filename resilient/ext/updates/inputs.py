@@ -8,32 +8,24 @@ A file is not kept if the job seems to make it: it is newer than the code versio
 the first set-up, or its name suggests an output. Only the node that has read a file keeps it. So
 the ranks compare what a later node has found on disk; see comparison.py.
 
-Any other file is read from disk. If it has changed since the first set-up, the job suspects it. A
-file that this set-up has made, such as a cache, has not changed. A later node learns from the other
-ranks when this set-up has ended, so it decides only in the restore. A file that the preamble of
-this process has created is like one of its variables, as long as nothing writes it again.
+Any other file is read from disk. If its change matters, the first repeated step shows this.
 """
 
 import builtins
 import io
 import os
 import re
-import sys
-import time
-import traceback
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.imports import is_library
 from resilient.core.patches import around, patch
-from resilient.core.read_files import changed_ns, descriptor_with
+from resilient.core.read_files import descriptor_with
 from resilient.ext.updates.source_cache import (
     SourceCache,
     changed_inputs_of,
     inputs_of,
-    set_up_ends_of,
 )
 from resilient.ext.updates.version import MAX_FILE_BYTES, Folders, checksum
 
@@ -49,7 +41,6 @@ _SUFFIXES = (
 )
 # An old content of such a file may name a checkpoint that the script has removed since.
 _OUTPUT = re.compile(r"(?<![a-z])(logs?|results?|metrics|history|latest|last|state)(?![a-z])")
-_ON_THE_WAY = __name__, "resilient.core.patches", "pathlib", "fsspec"
 
 
 class Keeping(NamedTuple):
@@ -76,18 +67,15 @@ class SetUpFiles:
         self._folders, self._keeping = folders, keeping
         self._patches = ExitStack()
         self._training, self._is_repeated = 0, False
-        self._began_ns = 0  # 0: no set-up runs
         self._opened: set[str] = set()
         self._written: set[str] = set()
         self._num_bytes = 0
         self._of_preamble: dict[str, bytes] = {}
-        self._created: dict[str, int] = {}  # by the preamble; with their times at its end
-        self._undecided: dict[str, tuple[str, int]] = {}  # by key, the path and its time
 
     def begin(self, training: int, *, is_repeated: bool) -> None:
         """Watch the set-up of the training with this number, or the preamble for 0."""
         self.end()
-        self._training, self._is_repeated, self._began_ns = training, is_repeated, time.time_ns()
+        self._training, self._is_repeated = training, is_repeated
         self._opened, self._written, self._num_bytes = set(), set(), 0
         patch(builtins, "open", around(self._open), until=self._patches)
         patch(io, "open", around(self._open), until=self._patches)
@@ -95,37 +83,6 @@ class SetUpFiles:
     def end(self) -> None:
         """Let all further reads go to the disk."""
         self._patches.close()
-        if self._began_ns and not self._training:
-            self._created = {path: changed_ns(path) for path in self._created}
-        is_first, self._began_ns = self._began_ns and not self._is_repeated, 0
-        if is_first and self._training:
-            self._note_ends(of_preamble_ns=1)  # it has ended before the version was taken
-
-    def _note_ends(self, *, of_preamble_ns: int) -> None:
-        """Note that a set-up has ended, unless this node has had an earlier one."""
-        if (keeping := self._keeping()) is not None:
-            with suppress(OSError):  # the files of this set-up may then be suspected, too
-                ends = {"0": str(of_preamble_ns), str(self._training): str(time.time_ns())}
-                keeping.cache.put(set_up_ends_of(keeping.digest), ends)
-
-    def first_end_ns(self) -> int:
-        """Return when this node has first ended the present set-up or preamble, or 0."""
-        if (keeping := self._keeping()) is None:
-            return 0
-        return int(keeping.cache.text(set_up_ends_of(keeping.digest), str(self._training)) or 0)
-
-    def decide(self, first_end_ns: int, unchanged: Collection[str]) -> None:
-        """Suspect the changed files that a later node has read. All ranks have ended the set-up.
-
-        Args:
-            first_end_ns: the earliest result of `first_end_ns` on any node, or 0.
-            unchanged: the keys of the files whose content is the one that another node keeps.
-        """
-        undecided, self._undecided = self._undecided, {}
-        for key, (path, modified_ns) in undecided.items():
-            if modified_ns > first_end_ns and key not in unchanged:
-                _suspect(path)
-        self._note_ends(of_preamble_ns=time.time_ns())
 
     def keep_preamble(self, keeping: Keeping) -> None:
         """Keep what the preamble has read before it had this version, unless it has changed."""
@@ -137,36 +94,10 @@ class SetUpFiles:
     def _open(self, below: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         kept = None
         with suppress(OSError, TypeError, ValueError):  # `open` itself names a wrong argument
-            path, is_read = os.fsdecode(file), set(mode) <= set("rbt")
-            if not (is_read or self._training or os.path.exists(path)):
-                self._created[os.path.abspath(path)] = 0
-            kept = self._choose(path, is_read=is_read)
-            if kept is None and is_read and self._is_repeated:
-                self._suspect_if_changed(path)
+            kept = self._choose(os.fsdecode(file), is_read=set(mode) <= set("rbt"))
         if kept is None or "opener" in kwargs:
             return below(file, mode, *args, **kwargs)
         return below(file, mode, *args, **kwargs, opener=lambda *_: descriptor_with(kept))
-
-    def _suspect_if_changed(self, path: str) -> None:
-        """Suspect a file that has changed between the first set-up and this one."""
-        keeping, modified_ns = self._keeping(), changed_ns(path)
-        if keeping is None or not keeping.taken_ns < modified_ns < self._began_ns:
-            return
-        if self._created.get(os.path.abspath(path)) == modified_ns:
-            return
-        key, end_ns = f"{self._training} {self._folders.name_of(path)}", self.first_end_ns()
-        is_log = path.endswith(_SUFFIXES) and _OUTPUT.search(os.path.basename(path).lower())
-        if modified_ns <= end_ns or is_log or _is_read_by_runtime() or self._is_as_kept(key, path):
-            return
-        if end_ns:
-            _suspect(path)
-        else:
-            self._undecided[key] = path, modified_ns
-
-    def _is_as_kept(self, key: str, path: str) -> bool:
-        """Return whether a file was only written again with its kept content."""
-        kept = self.seen.get(key + KEPT)
-        return kept is not None and kept == checksum(_read(path)[0] or b"")[:16]
 
     def _choose(self, path: str, *, is_read: bool) -> bytes | None:
         """Return the content that takes the place of a file, or None if the disk counts."""
@@ -204,11 +135,6 @@ class SetUpFiles:
         return None if kept == content else kept
 
 
-def _suspect(path: str) -> None:
-    why = "the setup reads this file, which has changed since the training began"
-    suspect(path, why, "Let the setup read a file that nothing overwrites")
-
-
 def _read(path: str) -> tuple[bytes | None, int]:
     """Return the content of a small regular file or None, and the time of its last change."""
     if not os.path.isfile(path):
@@ -216,14 +142,3 @@ def _read(path: str) -> tuple[bytes | None, int]:
     with io.FileIO(path) as file:  # `open` has our patch
         status = os.fstat(file.fileno())
         return file.readall() if status.st_size <= MAX_FILE_BYTES else None, status.st_mtime_ns
-
-
-def _is_read_by_runtime() -> bool:
-    """Return whether this package has called `open`, for example to read a checkpoint, or has asked
-    a framework to load its own checkpoint. Such a file is a part of the state."""
-    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
-    if any(frame.f_code.co_qualname == "FrameworkLoop.use_checkpoints" for frame in frames):
-        return True
-    modules = (str(frame.f_globals.get("__name__")) for frame in frames)
-    caller = next((name for name in modules if not name.startswith(_ON_THE_WAY)), "")
-    return caller.startswith(("resilient.", "resilient_run."))

@@ -29,7 +29,6 @@ from importlib.util import cache_from_source, decode_source, spec_from_file_loca
 from multiprocessing import spawn, util
 from typing import Any
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.imports import is_library
 from resilient.core.patches import around, patch
 from resilient.core.protocol.startup import ChildStart
@@ -313,10 +312,7 @@ class ProcessCode:
         """Return the source of a file that the cache lacks, and keep it if it is an old file."""
         assert self._version is not None
         if wanted := self._checksum_of(name):
-            if wanted != checksum(on_disk):
-                why = "this node has another version of it than the job, which cannot send it"
-                suspect(name, why, "Give all nodes the same files")
-            else:
+            if wanted == checksum(on_disk):  # else the ranks compare their code
                 self._add(self.digest, name, on_disk)
         elif _times_ns(path)[0] < self._version.taken_ns:
             self._add(self.digest, name, on_disk)
@@ -337,8 +333,6 @@ class ProcessCode:
         def get_code(loader: SourceFileLoader, fullname: str) -> Any:
             path, package = os.fspath(loader.path), loader.name.partition(".")[0]
             if package in versions.PLATFORM or (is_library(path) and package != self._package):
-                if package == loader.name:
-                    self._check_library(package, path)
                 return below(loader, fullname)
             if (source := self.load(loader.name, os.path.abspath(path))) is None:
                 return below(loader, fullname)
@@ -363,13 +357,6 @@ class ProcessCode:
         elif (source := self.load("run_path", os.path.abspath(path))) is not None:
             self._run = caller, source
         return below(path) if source is None else io.BytesIO(source)
-
-    def _check_library(self, package: str, path: str) -> None:
-        if self._version is None or _times_ns(path)[0] <= self._version.taken_ns:
-            return
-        if self._cache.has(tables.FIRST, ""):  # a later node may have installed all packages later
-            why = "this package was installed while the job ran"
-            suspect(package, why, "Install its old version again, or start the job again")
 
     def find_spec(self, module: str, path: Sequence[str] | None, target: Any = None) -> Any:
         """Find a module of the version, even if its file was deleted or has become a package."""

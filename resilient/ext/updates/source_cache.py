@@ -51,11 +51,6 @@ def changed_inputs_of(digest: str) -> str:
     return f"changed inputs of {digest}"
 
 
-def set_up_ends_of(digest: str) -> str:
-    """Return the table with the time of day at which this node first ended each set-up."""
-    return f"set-up ends of {digest}"
-
-
 class SourceCache:
     """Tables of bytes. It keeps no file open, because a script may close all descriptors."""
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Set
 
-from resilient.core.state.encoding import decode, encode
+from resilient.core.state.encoding import encode
 from resilient.core.state.extension import StateExtension
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.gather import gather_distinct
@@ -21,14 +21,11 @@ class CodeComparison(StateExtension):
 
     def report(self) -> bytes:
         self._description = comparison.own_description()
-        return encode([digest_of(self._description), comparison.own_set_up_end_ns()])
+        return encode(digest_of(self._description))
 
     def agree(self, reports: Set[bytes]) -> None:
-        digests, ends_ns = zip(*(decode(data, tuple[int, int]) for data in reports), strict=True)
-        unchanged: set[str] = set()
-        if len(set(digests)) > 1:
-            unchanged = comparison.compare(gather_distinct([self._description], self._peers())[0])
-        comparison.judge_inputs(ends_ns, unchanged)
+        if len(reports) > 1:
+            comparison.compare(gather_distinct([self._description], self._peers())[0])
 
 
 def keep_for_update(protected: Protected) -> bool:

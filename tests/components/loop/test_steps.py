@@ -17,7 +17,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.core.checks import suspicions
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.loop import checkpoints
 from resilient.core.loop.call import TrainCall
@@ -299,10 +298,10 @@ def test_a_count_of_all_ranks_is_refused_if_the_batches_already_need_weights():
         dist.destroy_process_group()
 
 
-def test_a_commit_for_each_microbatch_is_suspected():
+def test_a_commit_for_each_microbatch_counts_no_step():
     with Process().enter() as job:
         model = nn.Linear(4, 4)
         job.protect(model=model, optimizer=torch.optim.SGD(model.parameters()))
         model(DATA).sum().backward()
         job.commit()
-        assert job.step == 0 and "job.step" in suspicions.found
+        assert job.step == 0

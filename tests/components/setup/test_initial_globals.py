@@ -20,7 +20,6 @@ import torch
 from resilient.core.packages import LIBRARIES
 from resilient.core.setup import holders
 from resilient.core.setup.build import BuildCache
-from resilient.core.setup.first_call import FirstCall
 from resilient.core.setup.initial_globals import InitialGlobals, restored_ids
 from resilient.core.state.objects.walk import Classifier
 from resilient.core.state.small_state.rank_state import RankState
@@ -397,13 +396,6 @@ def test_data_that_cannot_be_compared_is_suspected(
     assert suspects == ["large"]
 
 
-def test_a_setting_that_differs_at_the_same_place_is_suspected(suspects: list[str]) -> None:
-    first = FirstCall()
-    for place, share in (0, 0.1), (0, 0.1), (1, 0.2), (1, 0.4):
-        first.compare_settings({"model": torch.nn.Sequential(torch.nn.Dropout(share))}, place)
-    assert suspects == ["model.0.p"]
-
-
 def test_the_weights_of_a_protected_module_cost_no_process(start: Start) -> None:
     process = start("net = torch.nn.Sequential(torch.nn.BatchNorm1d(2))", "net(torch.eye(2))")
     process.first.end_set_up(restored_ids({"net": process.script.net}))
@@ -428,10 +420,9 @@ def test_an_object_of_a_library_may_change_by_use_in_the_loop(start: Start, is_i
     assert process.first.set_back() == ("event._flag" if is_in_set_up else "")
 
 
-def test_a_collector_stays_and_is_suspected(start: Start, suspects: list[str]) -> None:
+def test_a_collector_stays(start: Start) -> None:
     process = start("losses = []", "losses.append(1); return len(losses)")
     assert [(process.first.set_back(), process.call()) for _ in range(3)][-1] == ("", 3)
-    assert suspects == ["losses"]
 
 
 def test_what_an_import_has_changed_stays(start: Start, tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ class Shard(Protectable):
         can_reshard: the `partitions` are all tensors that differ between the ranks. Each of them
             with optimizer state is a parameter of an optimizer. The number of ranks may change.
         derives_late: the framework completes the derived parameters only after the step has ended.
-            Otherwise the job suspects those that differ from the checkpoint after `restored`.
+            Otherwise the job refuses those that differ from the checkpoint after `restored`.
     """
 
     number: int | None = None

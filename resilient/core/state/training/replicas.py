@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from resilient.core import on_demand
-from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import ResumeKind
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.fingerprint import checksums_of, digest_of, id_of, with_checksums
@@ -25,7 +24,6 @@ from resilient.core.state.manifest import StateDivision
 from resilient.core.state.moving import holders, rank_shards
 from resilient.core.state.moving.holders import ShardMap
 from resilient.core.state.moving.restore import Restoration
-from resilient.core.state.objects.plain import MAX_SMALL_BYTES
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.owners import object_of
 from resilient.core.state.parts import in_component
@@ -218,16 +216,9 @@ class Replicas:
             self._set_owned({*placement.owned_names, name})
         elif may_divide and not context.verify_every:
             self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
-        elif object_of(key) in registry.of_some:
-            if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
-                raise _unshardable(object_of(key))
-        else:  # this is no error: a device may be faulty, or only different shards may differ
-            suspect(
-                key.removeprefix(PREFIX).partition(" #")[0],
-                f"it differs between the ranks, and is larger than {MAX_SMALL_BYTES >> 20} MiB, so "
-                "a rank that is replaced gets that of a replica",
-                "Make it equal on all replicas, or smaller",
-            )
+        elif object_of(key) in registry.of_some and not placement.has_mesh:
+            raise _unshardable(object_of(key))  # on a mesh, `check_mesh` looks for a replica
+        # Any other case is no error: a device may be faulty, or only different shards may differ.
 
     def compare_tensors(self, *, has_ddp: bool) -> None:
         """Compare the tensors of all replicas, and make them shards if they differ. Collective.

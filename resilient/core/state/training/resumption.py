@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from resilient.core import on_demand
-from resilient.core.checks.suspicions import suspect
+from resilient.core.checks import suspicions
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.ranks import describe, from_spans
 from resilient.core.state.manifest import Placement, StateDivision
@@ -212,17 +212,17 @@ class Resumption:
     def _complete(
         self, registry: ProtectedObjects, snapshot: StateSnapshot, confirm: Callable[[], None]
     ) -> None:
-        """Compute what follows from the restored state, and suspect what differs. Collective."""
+        """Compute what follows from the restored state, and refuse what differs. Collective."""
         for shard in registry.shards.values():
             shard.restored()
             confirm()
         for path in wrongly_derived(registry.objects, snapshot.others):
-            suspect(
-                path,
-                "the script has changed it, and its framework has gathered it again from the "
-                "shares of all ranks",
-                "Make such a change on all ranks, and in the way that the framework provides",
-            )
+            if not suspicions.is_covered(path, suspicions.handled):
+                raise ConfigError(
+                    f"the script has changed {path}, but its framework has gathered it again from "
+                    "the shares of all ranks. Make such a change on all ranks, and in the way that "
+                    f'the framework provides, or accept its loss with job.mark_handled("{path}")'
+                )
 
     def _durable_placement(self) -> Placement | None:
         """Return the placement of the resume point, if this is a checkpoint on disk."""

@@ -115,64 +115,6 @@ print(comparison.own_description().decode())"""
     compare([first.encode(), node.run(preamble, training).encode()])
 
 
-def test_a_file_that_has_changed_since_the_first_set_up_is_suspected(tmp_path):
-    node = Node(tmp_path)
-    node.write({"teacher.pt": "old", "data.bin": "old"})
-    training = """
-import time; from pathlib import Path; from resilient.ext.updates import inputs
-inputs.suspect = lambda name, *_: print(name)
-time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0}); time.sleep(0.02)
-{0} or Path('download.bin').write_text('new')
-for name in 'teacher.pt', 'data.bin', 'download.bin':
-    Path(name).read_bytes()
-CODE.end_set_up(); time.sleep(0.02)  # the clock of files is coarse
-Path('teacher.pt').write_text('new')"""
-    assert node.run("", training.format(False)) == ""
-    assert node.run("", training.format(True)) == "teacher.pt"
-
-
-def test_a_file_that_the_preamble_of_this_process_has_created_is_not_suspected(tmp_path):
-    node = Node(tmp_path)
-    preamble = """
-import time; time.sleep(0.02); CODE.begin_set_up(0, is_repeated={0})
-names = f'own-{{os.getpid()}}', f'rewritten-{{os.getpid()}}', 'shared'
-for name in names:
-    Path(name).write_text('first')"""
-    training = """
-from resilient.ext.updates import inputs
-inputs.suspect = lambda name, *_: print(name.partition('-')[0])
-time.sleep(0.02); Path(names[1]).write_text('second')
-time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0})
-for name in names:
-    Path(name).read_bytes()
-CODE.end_set_up()"""
-    assert node.run(preamble.format(False), training.format(False)) == ""
-    assert node.run(preamble.format(True), training.format(True)) == "rewritten\nshared"
-
-
-def test_a_later_node_suspects_only_what_has_changed_since_the_first_set_up(tmp_path):
-    first, later = Node(tmp_path), Node(tmp_path)
-    first.write({"teacher.pt": "old", "params.json": "same"})
-    training = """
-import time; from resilient.ext.updates import inputs
-inputs.suspect = lambda name, *_: print(name)
-time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0}); time.sleep(0.02)
-{0} or Path('cache.bin').write_text('new')
-for name in 'teacher.pt', 'params.json', 'cache.bin':
-    Path(name).read_bytes()
-CODE.end_set_up(); time.sleep(0.02)  # the clock of files is coarse
-"""
-    later.run()
-    end_ns = first.run("", f"{training.format(False)}print(comparison.own_set_up_end_ns())")
-    first.write({"teacher.pt": "new", "params.json": "same"})
-    again = training.format(True)
-    *suspected, other = first.run("", f"{again}print(comparison.own_description())").splitlines()
-    assert suspected == ["teacher.pt"]
-    unchanged = f"comparison.compare([{other}, comparison.own_description()])"
-    ends = f"[comparison.own_set_up_end_ns(), {end_ns}]"
-    assert later.run("", f"{again}comparison.judge_inputs({ends}, {unchanged})") == "teacher.pt"
-
-
 def test_ranks_compare_only_what_both_have_loaded(tmp_path):
     found = []
     for name, text in ("a", OLD), ("b", NEW):
