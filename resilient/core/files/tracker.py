@@ -96,8 +96,6 @@ class FileTracker:
     Attributes:
         known: see `record`. Set it before the steps begin.
         wanted_step: this rank wants a checkpoint of this step, or of a later one.
-        verified_step: the job repeats the steps before this one only to verify them. They skip
-            their saves, so their files stay, and no read of these is refused.
 
     Args:
         directory: a temporary one, which the ranks of the node share in all generations.
@@ -108,7 +106,7 @@ class FileTracker:
     ) -> None:
         with suppress(OSError):
             directory.mkdir(exist_ok=True)
-        self.wanted_step, self.verified_step = -1, 0
+        self.wanted_step = -1
         self._loop, self._directory = loop, directory
         self._journal = Journal(directory, generation, local_rank)
         self._reads = ReadLog(directory / f"reads-{rank}")
@@ -154,8 +152,7 @@ class FileTracker:
             # A rank may have died between the note of a deletion and the deletion.
             is_made = change.kind is Kind.WRITTEN or not os.path.lexists(path)
             found.append(replace(change, abandoned=stamp) if is_made else change)
-            if not self._is_verified(change):
-                changes[path] = found[-1]
+            changes[path] = found[-1]
         self._journal.take_over(changes)
         return found
 
@@ -254,7 +251,7 @@ class FileTracker:
             self._want_checkpoint(("read", False), is_routine=False)
             return copy
         change = change or Change(path, Kind.WRITTEN, _UNKNOWN, abandoned=stamp)
-        if self._is_verified(change) or (change.abandoned == MISSING and self._is_new(change)):
+        if change.abandoned == MISSING and self._is_new(change):
             return None
         self._refuse(path, change, origin)
 
@@ -288,12 +285,7 @@ class FileTracker:
             # The file of another program, such as a flag, may come and go at any time.
             is_own = change.created or self._reads.find(path, self._loop.version())
             return change if is_own and self._loop.version() <= change.version else None
-        change = self._abandoned.get(stamp_of(path)) if self._abandoned else None
-        has_passed = change and self._is_verified(change) and change.version < self._loop.version()
-        return None if has_passed else change
-
-    def _is_verified(self, change: Change) -> bool:
-        return change.version < Version(self.verified_step)
+        return self._abandoned.get(stamp_of(path)) if self._abandoned else None
 
     def _is_new(self, change: Change) -> bool:
         """Return whether a path did not exist at the restored step."""

@@ -27,16 +27,11 @@ from resilient.errors import ConfigError
 
 
 class ScriptFiles(CallExtension):
-    """The files of the script in one call of the train function.
-
-    Attributes:
-        verified_step: see `FileTracker`. Set it before the training begins.
-    """
+    """The files of the script in one call of the train function."""
 
     def __init__(
         self, context: ProcessContext, place: GenerationContext, steps: Steps, epochs: Epochs
     ) -> None:
-        self.verified_step = 0
         self._context, self._place, self._steps, self._epochs = context, place, steps, epochs
         self._tracker: FileTracker | None = None
 
@@ -56,7 +51,6 @@ class ScriptFiles(CallExtension):
         if (tracker := self._tracker) is None:
             return
         restored = Version(self._context.step, self._context.protected.live.num_sections)
-        tracker.verified_step = self.verified_step
         changes = tracker.go_back(restored) if self._place.local_rank == 0 else []
         changes = sorted(self._of_all(changes, Change), key=lambda change: change.time_ns)
         rank_state = self._context.protected.rank_state

@@ -31,7 +31,7 @@ class Rank:
         self.step, self.is_repeating = 0, False
         self._records: dict[int, bytes] = {}
 
-    def begin(self, step: int = 0, set_up: Callable[[], object] = list, verified: int = 0) -> None:
+    def begin(self, step: int = 0, set_up: Callable[[], object] = list) -> None:
         if self._generation >= 0:
             self.tracker.close()
         self._generation += 1
@@ -41,7 +41,7 @@ class Rank:
         self.step = SET_UP.step
         self.tracker.begin_set_up(())
         set_up()
-        self.step, self.tracker.verified_step = step, verified
+        self.step = step
         self.tracker.known = known = KnownFiles(self._records.get(step, b""))
         changes = self.tracker.go_back(Version(step))
         self.tracker.begin_steps(Version(step), changes, known.differences())
@@ -154,19 +154,6 @@ def test_a_file_without_a_copy_is_refused_until_it_is_written_again(rank, name, 
     rank.begin(15)
     rank.run(range(15, 35), body)
     assert seen == [0, 20]
-
-
-@pytest.mark.parametrize(("limit", "first"), [(1 << 20, 0), (0, 20)])
-def test_a_verification_keeps_the_files_of_its_steps(rank, monkeypatch, limit, first):
-    """It skips the save of step 20."""
-    monkeypatch.setattr(reads, "MAX_COPY_BYTES", limit)
-    monkeypatch.setattr("resilient.core.files.known.MAX_CONTENT_BYTES", limit)
-    rank.run(range(25), body := back_to_best("torch", seen := []))
-    rank.begin(5, verified=25)
-    rank.run(range(10, 40, 20), body)
-    rank.begin(25)
-    rank.run(range(30, 31), body)
-    assert seen == [0, first, 20, 20]
 
 
 def save_large(number: int, path: str) -> None:

@@ -14,6 +14,7 @@ SETTINGS_TOLERANCE = 1e-6
 _SMALL_LOSS = 1e-3  # below this, a loss may be the sum of larger terms that cancel out
 _POWERS = 1, 0.5, -0.5, -1  # of the number of ranks, in the usual rules for the learning rate
 _POWER_TOLERANCE = 0.1
+_MAX_ACCELERATION = 1.5  # of a smooth schedule, from one step to the next
 
 
 class Original(Struct, frozen=True):
@@ -116,10 +117,10 @@ def scaled_rates(
     for name, rate in rates.items():
         if not (known := [some[name] for some in earlier if name in some][-2:]):
             continue
-        expected = known[-1], 2 * known[-1] - known[0]
-        if rate <= 0 or min(expected) <= rate <= max(expected):
+        last, pace = known[-1], known[-1] - known[0]
+        if rate <= 0 or rate == last or (pace and 0 < (rate - last) / pace < _MAX_ACCELERATION):
             continue
-        seen = [math.log(rate / value) for value in expected if value > 0]
+        seen = [math.log(rate / expected) for expected in (last, last + pace) if expected > 0]
         if any(abs(one / jump - 1) < _POWER_TOLERANCE for one in seen for jump in jumps):
-            found[name] = known[-1]
+            found[name] = last
     return found
