@@ -11,7 +11,8 @@ Only what can be set back as a whole is set back. The following is only *watched
 * **An object with an opaque part,** such as a file, a thread or the tables of a tokenizer, and all
   that is in it. Half of such an object would not fit to its other half.
 * **The public values of a library's module or class** that the script has a name for.
-* **The variables of the other packages** that the script uses; see packages.py.
+* **The variables of the other packages** that the script uses; see packages.py. The private
+  attributes of the objects in these variables are left out, because mere use fills them.
 * **Data:** the objects in a long container, and in a variable with very many parts.
 
 The limits below only choose between setting back and watching. What is watched is read completely
@@ -130,6 +131,7 @@ class Holder:
         is_collector: whether it is a variable's container that was empty at first.
         is_state: whether it must be left alone if its object is protected.
         is_unread: whether it is too large or too odd to be compared.
+        ignores_private: whether names with a leading underscore may change.
     """
 
     path: str
@@ -139,12 +141,14 @@ class Holder:
     is_collector: bool = False
     is_state: bool = False
     is_unread: bool = False
+    ignores_private: bool = False
     first: Content = field(default_factory=dict)
 
     def changes(self, since: Content) -> Content:
         """Return the present values of the names that had other ones in an earlier content."""
         now = self.read()
-        values = ((name, now.get(name, MISSING)) for name in {**since, **now})
+        names = (name for name in since | now if not (self.ignores_private and _is_private(name)))
+        values = ((name, now.get(name, MISSING)) for name in names)
         return {name: new for name, new in values if not is_same(since.get(name, MISSING), new)}
 
     def set_back(self, names: Iterable[str]) -> None:
@@ -165,6 +169,10 @@ class Holder:
             return next(map(self.path_of, old), "")
         except Exception:  # it could be read at first
             return self.path
+
+
+def _is_private(name: object) -> bool:
+    return str(name).startswith("_")
 
 
 def _strong(value: Any) -> Any:
@@ -246,6 +254,7 @@ class HolderTable:
         by_id: the holders of each object that was found.
         changed_in_set_up: the path of a change that `end_set_up` has found, or "".
         dropped: the holders that `end_set_up` has removed.
+        in_libraries: the holders of the public values of libraries.
     """
 
     def __init__(
@@ -260,6 +269,7 @@ class HolderTable:
         self.by_id: dict[int, list[Holder]] = {}
         self.changed_in_set_up = ""
         self.dropped: list[Holder] = []
+        self.in_libraries: list[Holder] = []
         self._packages, self._known = packages, known
         self._function, self._reads_weights = function, reads_weights
         self._max_cost = MAX_COST if max_cost is None else max_cost
@@ -496,6 +506,28 @@ class HolderTable:
         if (packages := self._packages) is not None:
             foreign = {key for key in partly if not packages.owns(type(found[key].reference()))}
             self._of_libraries |= foreign | others | behind(foreign | others)
+            self._leave_out_private(behind(others) - of_kind("code"), found, packages)
+        for key in of_kind("library") | behind(of_kind("library")):
+            self.in_libraries += found[key].holders
+
+    def _leave_out_private(
+        self, inside: set[int], found: dict[int, _Found], packages: Packages
+    ) -> None:
+        """Stop watching the private attributes of the objects that only other packages have.
+
+        An object with items may be a configuration, which keeps its settings in such attributes.
+        """
+        parts = {key: place.parts for key, place in found.items()}
+        for key in inside:
+            place, kind = found[key], type(found[key].reference())
+            if place.kind == "object" and not (hasattr(kind, "__getitem__") or packages.owns(kind)):
+                values = variables_of(place.reference()).items()
+                parts[key] = [id(part) for name, part in values if not _is_private(name)]
+                for holder in place.holders:
+                    holder.ignores_private = True
+        for key in inside - _reached(found.keys() - inside, lambda key: parts.get(key, ())):
+            found[key].holders.clear()
+            del self.by_id[key]  # a later search may find a public way to it
 
     def _release_large_data(self, found: dict[int, _Found]) -> None:
         """Hold the arrays of each large variable only weakly, and all objects that contain them."""

@@ -102,6 +102,7 @@ class InitialGlobals:
 
     def __init__(self, function: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
         self._is_used = self.has_set_back = self.is_unsure = False
+        self._is_first = True  # no call has begun yet
         self._packages = Packages()
         self._libraries = switches.of_libraries(self._packages)
         self._switches = [*switches.of_process(), self._libraries]
@@ -120,17 +121,20 @@ class InitialGlobals:
     def calling(self) -> Iterator[None]:
         """Run a call of the train function.
 
-        The first values of the switches are read only now. The job has set the variables of the
-        rank meanwhile, and a spare has imported libraries.
+        The first values of the switches and of the libraries are read only now. The job has set the
+        variables of the rank meanwhile, and a spare has imported libraries.
         """
         self._probe = []
         self._script.add(self._packages.modules())
         for holder in self._switches:
             holder.first = holder.read()
+        for holder in self._script.in_libraries if self._is_first else ():
+            holder.first = {name: self._script.weak(value) for name, value in holder.read().items()}
         for logger, handler in _log_handlers():
             if (logger, handler) not in self._handlers:
                 logger.removeHandler(handler)
                 self._removed_handlers.append((logger, handler))
+        self._is_first = False
         self._is_used, self._caller = True, (os.getpid(), threading.get_ident())
         with self._import_patch:
             self._watch_imports()
@@ -266,6 +270,8 @@ class InitialGlobals:
         self._import_patch.close()  # the imports within this one must not need a deeper stack
         try:
             before = self._read(with_script=may_be_script)
+            # A library may fill its registries by importing its plugins at their first use.
+            before |= {holder: holder.read() for holder in self._script.in_libraries}
             in_libraries = {self._libraries: self._libraries.read()} if may_be_script else {}
             try:
                 return load(name, *args)

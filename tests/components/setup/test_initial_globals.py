@@ -335,6 +335,50 @@ def test_a_helper_is_set_back_or_costs_a_process(
         assert process.call() == 1 and process.first.set_back() == "case_helper._count"
 
 
+def test_a_library_may_fill_its_registry_by_an_import(start: Start, tmp_path: Path) -> None:
+    library = "FORMATS = []\ndef read():\n    import case_plugin"
+    (tmp_path / "site-packages/case_library.py").write_text(library)
+    (tmp_path / "site-packages/case_plugin.py").write_text(
+        "import case_library; case_library.FORMATS.append('png')"
+    )
+    process = start("import case_library", "case_library.read()")
+    process.script.case_library.FORMATS.append("jpeg")  # as by the imports of a waiting spare
+    process.call()
+    assert process.first.set_back() == ""
+    process.call()
+    process.script.case_library.FORMATS.append("raw")
+    assert process.first.set_back() == "case_library.FORMATS"
+
+
+OBJECTS = """
+class Registry:
+    def __init__(self):
+        self._is_filled, self._names, self.names = False, [], []
+class Config(Registry):
+    def __getitem__(self, index): ...
+registry, config = Registry(), Config()
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "path"),
+    [
+        ("registry._is_filled = True", ""),
+        ("registry._names.append(1)", ""),
+        ("registry.names.append(1)", "case_helper.registry.names"),
+        ("config._names.append(1)", "case_helper.config._names"),
+    ],
+)
+def test_the_private_attributes_in_another_package_cost_no_process(
+    start: Start, tmp_path: Path, change: str, path: str
+) -> None:
+    (tmp_path / "site-packages/case_helper.py").write_text(f"{OBJECTS}def use(): {change}")
+    process = start("import case_helper", "case_helper.use()")
+    process.call()
+    process.first.end_set_up({})
+    assert process.first.set_back() == path
+
+
 def test_a_patch_of_torch_costs_a_process(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.nn.functional, "gelu", torch.nn.functional.gelu)
     process = start("F = torch.nn.functional", "old = F.gelu; F.gelu = lambda x: 2 * old(x)")
