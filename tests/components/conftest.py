@@ -20,13 +20,11 @@ def loops_may_carry_observations(monkeypatch) -> None:
 
 @pytest.fixture
 def suspected(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """Return the reasons for which the loaders suspect values from now on, by name."""
+    """Return the reasons for which the checks suspect values from now on, by name."""
     found: dict[str, str] = {}
-    of_data = "beside.passes", "indexed", "kept", "lookahead", "processes", "variables"
-    for module in "ext.script_checks.script", *(f"core.data.{name}" for name in of_data):
-        monkeypatch.setattr(
-            f"resilient.{module}.suspect", lambda name, why, _: found.update({name: why})
-        )
+    monkeypatch.setattr(
+        "resilient.ext.script_checks.script.suspect", lambda name, why, _: found.update({name: why})
+    )
     return found
 
 

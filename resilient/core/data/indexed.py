@@ -5,8 +5,8 @@ continues at the right batch, also with another number of ranks. `sampling` has 
 `gradients.batches` deals them out to the ranks, `workers` has the data workers, and `prefetch` the
 script's prefetcher.
 
-A fault may change the data in ways that no variable shows. So each rank keeps the checksum of its
-newest batch, and loads this batch again after a fault. A difference raises a suspicion.
+A rank without data workers loads its newest batch again after a fault. This lets the data set
+create its generators, and shows whether its samples follow a counter, which a recovery resets.
 
 An evaluation has no position to keep. So it has as many shards as the job has ranks now, and each
 rank gets what a DataLoader with a `DistributedSampler` would give it.
@@ -28,8 +28,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from resilient.core import on_demand
-from resilient.core.checks.suspicions import suspect
-from resilient.core.data.beside.passes import NO_CYCLE
+from resilient.core.data.base import SAME_DATA
 from resilient.core.data.contents import BatchChecksum, describe_samples, own_copy
 from resilient.core.data.interfaces import (
     FOLLOWED,
@@ -102,7 +101,7 @@ class _Newest(NamedTuple):
     Attributes:
         place: the epoch, the replica, and the number of data workers.
         request: the number, the seed and the indices, as a result of `dump`.
-        workers, generators, variables: those before the load. Either the first or the others count.
+        workers, generators, variables: those before the load. Only older releases have `workers`.
     """
 
     place: tuple[int, int, int]
@@ -617,8 +616,11 @@ class Indexed:
 
     @property
     def has_lost_draws(self) -> bool:
-        """Whether the batches of this pass depend on generators that `load_earlier` would lack."""
+        """Whether the batches of this pass depend on generators that `load_earlier` would lack, or
+        on values that the steps have changed."""
         workers = self._random.workers
+        if workers is None and self._hooks.writes.changed_since(PASS):
+            return True
         is_carried = self._is_persistent and workers is not None and bool(workers.states)
         return is_carried or (any(self._left) and not self.division.seeds_each_load)
 
@@ -627,9 +629,6 @@ class Indexed:
         current, workers, writes = self._pass, self._random.workers, self._hooks.writes
         if current is None or not num_steps:
             return []
-        if changed := writes.changed_since(PASS):
-            why = "the steps have changed it since a cycle has kept the first batches"
-            suspect(writes.listed(changed), why, f"To avoid this, {NO_CYCLE}.")
         current, found, before = replace(current, stop=num_steps), [], self._generators.read()
         workers = workers and workers._replace(states={})
         with writes.as_at(writes.moments.get(PASS, {})):
@@ -753,10 +752,10 @@ class Indexed:
         self, current: _Pass, request: LoadRequest, workers: WorkerRandom | None
     ) -> tuple[Any, WorkerRandom | None]:
         """Return a microbatch, and the random state of the data workers after it."""
-        is_noted = current.trains and (workers is not None or not self._is_busy())
+        is_noted = current.trains and workers is None and not self._is_busy()
         # For a step without a checkpoint, an older note serves.
         is_noted &= self.looks_for_sharing or self._hooks.expects_checkpoint
-        newest = self._before(current.epoch, request, workers) if is_noted else None
+        newest = self._before(current.epoch, request) if is_noted else None
         try:
             data, workers = self._get(request, current.requests, workers)
         except Exception as error:  # a prefetcher or a list may be some steps ahead
@@ -856,30 +855,24 @@ class Indexed:
     def _place_at(self, epoch: int) -> tuple[int, int, int]:
         return epoch, self.division.replica, self._workers.num_workers if self._workers else 0
 
-    def _before(
-        self, epoch: int, request: LoadRequest, workers: WorkerRandom | None
-    ) -> _Newest | None:
+    def _before(self, epoch: int, request: LoadRequest) -> _Newest | None:
         """Return the inputs of a load, or None if its indices are objects of the script."""
         try:
             place, data = self._place_at(epoch), dump(request[:3], "the indices")
         except ConfigError:
             return None
-        if workers is None:
-            return _Newest(place, data, None, self._generators.read(), self._hooks.writes.copied())
-        states = {k: v for k, v in (workers.states or {}).items() if k == request.number % place[2]}
-        return _Newest(place, data, workers._replace(states=states), Generators(), {})
+        return _Newest(place, data, None, self._generators.read(), self._hooks.writes.copied())
 
     def _note(self, newest: _Newest, data: Any) -> None:
         if self._unsummed is None:
-            if newest.workers is None:
-                drawn = newest.generators.without(after := self._generators.read())
-                self.shares_generator |= any(
-                    map(all, zip(drawn.without(self._left), self._left, strict=True))
-                )
-                self._left = after.without(newest.generators)
-                newest = newest._replace(
-                    generators=Generators() if self.division.seeds_each_load else drawn
-                )
+            drawn = newest.generators.without(after := self._generators.read())
+            self.shares_generator |= any(
+                map(all, zip(drawn.without(self._left), self._left, strict=True))
+            )
+            self._left = after.without(newest.generators)
+            newest = newest._replace(
+                generators=Generators() if self.division.seeds_each_load else drawn
+            )
             with suppress(Exception):  # a batch can be anything
                 self._unsummed = newest, BatchChecksum(data)
         if self._unsummed is not None and self._unsummed[1].is_ready:
@@ -887,47 +880,65 @@ class Indexed:
             with suppress(Exception):
                 self._newest = newest._replace(checksum=checksum.value())
 
-    def resume(self, position: Position) -> None:
+    def resume(self, position: Position, note_changes: Callable[[list[str]], None] | None) -> None:
         """Compare the data with that before the fault. Collective.
 
         Within an epoch, the newest batch needs the code before the batches. So it is loaded later.
+
+        Args:
+            note_changes: see `LoaderContext`.
         """
         self._must_verify = self._is_restored and any(position)
+        if self._must_verify and self._has_other_columns():
+            name = f"{self._hooks.writes.name}.dataset"
+            if note_changes is not None and not position.num_before:
+                note_changes([f"{name} has other entries"])
+            elif not self._hooks.is_handled(name):
+                raise ConfigError(
+                    f"some entries of {name} differ from those before the interruption. "
+                    f'{SAME_DATA}. If you have repaired them, call job.mark_handled("{name}")'
+                )
         if self._must_verify and not position.num_before:
             with self._hooks.writes.reading():
                 if self._prepared is not None:
                     self._prepared.set_epoch(position.epoch - 1)
                 self._verify(position.epoch - 1)
-            self.end_pass(is_final=True)
             self._hooks.writes.expect_first_batch()
 
-    def _verify(self, epoch: int) -> None:
-        """Suspect the data if its columns or its newest batch have changed. Collective."""
-        hooks, self._must_verify = self._hooks, False
-        saved = _decode(hooks.own_state, _Own) if hooks.own_state else _Own(_Random(), None, None)
+    def _saved(self) -> _Own:
+        data = self._hooks.own_state
+        return _decode(data, _Own) if data else _Own(_Random(), None, None)  # type: ignore[no-any-return]
+
+    def _has_other_columns(self) -> bool:
         is_moved = self.division.num_replicas != self.division.num_shards or self._was_moved
-        has_same_data = self._identity[SAMPLES] is not None
-        if (has_same_data or not is_moved) and saved.columns not in (None, self._columns):
-            suspect(
-                f"{hooks.writes.name}.dataset",
-                "some entries in its lists or arrays differ from those before the interruption",
-                "Let the setup make the same data in each call.",
-            )
-        newest: Any = saved.newest
+        is_comparable = self._identity[SAMPLES] is not None or not is_moved
+        return is_comparable and self._saved().columns not in (None, self._columns)
+
+    def _verify(self, epoch: int) -> None:
+        """Load the newest batch again, and refuse samples that follow a counter. Collective."""
+        hooks, self._must_verify = self._hooks, False
+        newest: Any = self._saved().newest
         is_known = newest is not None and newest.place == self._place_at(epoch)
-        loads = self._plan_loads(newest) if is_known and not hooks.writes.missing else []
+        is_possible = is_known and self._workers is None and not hooks.writes.missing
+        loads = self._plan_loads(newest) if is_possible else []
         # A `collate_fn` that runs in the rank may have a collective.
-        is_together = not hooks.has_peers or is_equal_on_all_ranks(len(loads))
-        if is_together or self._workers:
-            for is_compared in loads:
-                checksum = self._load_again(newest, is_compared=is_compared)
-                if is_compared and checksum != newest.checksum:
-                    suspect(
-                        hooks.writes.name,
-                        "it gives other values for its latest batch than before the interruption",
-                        "Let no sample depend on a counter, on the order of a directory, or on a "
-                        "generator that is no attribute of the data or has no seed.",
-                    )
+        if hooks.has_peers and not is_equal_on_all_ranks(len(loads)):
+            return
+        checksums = [self._load_again(newest, is_compared=is_compared) for is_compared in loads]
+        differs = any(loads) and checksums[-1] != newest.checksum
+        is_common = not (loads and hooks.has_peers) or is_equal_on_all_ranks(int(differs))
+        if is_common and not differs:
+            return
+        # Noise without a seed is harmless. Unlike a counter, it changes no number in each load.
+        before = hooks.writes.numbers()
+        self._load_again(newest, is_compared=True)
+        counters = {key for key, _ in hooks.writes.numbers().items() - before.items()}
+        if differs and counters:
+            hooks.refuse_unless_handled(
+                f"each load changes {hooks.writes.listed(counters)}, which a recovery cannot "
+                "restore, and the latest batch has other values than before the interruption: "
+                "compute a sample from its index, or pass your own DataLoader with rebuild=False"
+            )
 
     def _plan_loads(self, newest: _Newest) -> list[bool]:
         """Return for each load of the newest batch whether it must give the same values.
@@ -936,8 +947,6 @@ class Indexed:
         variables, because the data set might keep what it computes from them.
         """
         writes = self._hooks.writes
-        if self._workers is not None:
-            return [] if writes.shared() else [True]
         now = writes.copied()
         generators = writes.generators_in(now)
         is_same = {key for key, _ in now.items() ^ newest.variables.items()} <= generators
@@ -949,14 +958,12 @@ class Indexed:
     def _load_again(self, newest: _Newest, *, is_compared: bool) -> int | None:
         """Return the checksum of the batch, or None after an error. All generators stay."""
         hooks, request = self._hooks, LoadRequest(*load(newest.request))
-        before, is_here = self._generators.read(), newest.workers is None
+        before = self._generators.read()
         self._generators.write(newest.generators)
-        hooks.show_step(hooks.step - 1 if is_here else None)
+        hooks.show_step(hooks.step - 1)
         try:
-            with hooks.writes.as_at(
-                newest.variables if is_compared and is_here else hooks.writes.copied()
-            ):
-                data, _ = self._get(request, lambda first: iter([request]), newest.workers)
+            with hooks.writes.as_at(newest.variables if is_compared else hooks.writes.copied()):
+                data, _ = self._get(request, lambda first: iter([request]), None)
             return BatchChecksum(data).value()
         except Exception as error:
             hooks.check_interrupted()

@@ -16,7 +16,7 @@ import array
 import inspect
 import itertools
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -24,11 +24,9 @@ from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
-    IterableDataset,
     SequentialSampler,
 )
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.data import kinds
 from resilient.core.data.base import (
     NOT_PREPARED,
@@ -48,7 +46,8 @@ from resilient.core.data.kinds import iterator_of
 from resilient.core.data.libraries import library_states
 from resilient.core.data.lookahead import as_lists
 from resilient.core.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads
-from resilient.core.data.same_samples.probe import has_same_samples
+from resilient.core.data.same_samples.probe import has_same_order, has_same_samples, own_sampler_of
+from resilient.core.data.variables import Values, Variables
 from resilient.core.gradients.batches import GlobalBatch, Microbatch
 from resilient.core.state.gather import broadcast, gather_words, maxima, reduce_words
 from resilient.core.state.small_state.rng import Generators, RandomState
@@ -122,11 +121,14 @@ class KeptLoader(StandIn, BaseLoader):
             None  # a batch that was read before a step ended
         )
         self._before_ahead = Reads()
+        self._first_values: Values | None = None
+        self._protected: Collection[int] = ()
         self._saved_identity: Mapping[str, Any] = {}
         self._is_divided = (num_replicas or context.replica[1]) > 1
         # These four values are equal on all ranks; see `_compare_ranks`.
         self._compared_epoch, self._firsts, self._is_even = -1, b"", context.world_size == 1
         self._num_shared = 0 if self._is_divided and not allows_same else NUM_SHARED
+        self._doubted_sampler: Any = None  # only a seed of each rank can still divide the data
         self._compared_step, self._began_s, self._has_warned = -1, time.monotonic(), False
         self.iterable = iterable
 
@@ -381,6 +383,9 @@ class KeptLoader(StandIn, BaseLoader):
         is_due = is_new or self._num_shared < NUM_SHARED
         if not is_due or step in (log.step, self._compared_step) or self._hooks.is_after_batches:
             return
+        sampler, self._doubted_sampler = self._doubted_sampler, None
+        if sampler is not None and has_same_order(sampler, self._are_equal, self._keep_waiting):
+            self._refuse_same("samples")
         self._reader.add_up()
         found = self._gather(log.length or 0, log.first or 0, log.reads.total)
         lengths, firsts, totals = zip(*found, strict=True)
@@ -396,13 +401,15 @@ class KeptLoader(StandIn, BaseLoader):
 
     def _refuse_same_samples(self) -> None:
         """Raise ConfigError if the ranks would get the same samples in any order. Collective."""
+        if has_same_samples(self.iterable, self._are_equal, self._keep_waiting):
+            self._doubted_sampler = own_sampler_of(self.iterable)
+            if not self._extremes(self._doubted_sampler is not None)[1][0]:
+                self._doubted_sampler = None
+                self._refuse_same("samples")
 
-        def are_equal(word: int) -> bool:
-            (highest,), (lowest,) = self._extremes(word)
-            return highest == lowest
-
-        if has_same_samples(self.iterable, are_equal, self._keep_waiting):
-            self._refuse_same("samples")
+    def _are_equal(self, word: int) -> bool:
+        (highest,), (lowest,) = self._extremes(word)
+        return highest == lowest
 
     def _keep_waiting(self) -> None:
         self._hooks.progress()
@@ -450,6 +457,7 @@ class KeptLoader(StandIn, BaseLoader):
         writes.is_kept = True
         writes.is_busy = lambda: self._reader is not None and self._reader.is_busy()
         writes.begin(name, self.iterable, protected)
+        self._first_values, self._protected = Variables(self.iterable).first, frozenset(protected)
 
     def begin_training(self, name: str, *, is_over: bool = False) -> None:
         """Bring the loader to the beginning of the current epoch, after the restore. Collective.
@@ -463,7 +471,7 @@ class KeptLoader(StandIn, BaseLoader):
         hooks, iterable, self._name = self._hooks, self.iterable, name
         reader = self._reader = LoaderReader(
             iterable, lambda epoch: iterator_of(iterable, epoch), hooks, self._accumulate,
-            self._state_every, self._lookahead or 0,
+            self._state_every, self._lookahead or 0, self._first_values,
         )  # fmt: skip
         if is_over:
             return
@@ -472,9 +480,9 @@ class KeptLoader(StandIn, BaseLoader):
         if hooks.step and self._saved_identity:
             hooks.passes.restore(hooks.own_passes)
             self._restore_log()
-        elif hooks.is_tentative:
-            pass  # it may be an evaluation, even on one rank
-        elif self._num_shared < NUM_SHARED and hooks.has_peers and not is_group_fake():
+        # A tentative pass may be an evaluation, even on one rank.
+        is_open = self._num_shared < NUM_SHARED and not hooks.is_tentative
+        if is_open and hooks.has_peers and not is_group_fake():
             self._refuse_same_samples()
         if (trained := reader.trained) is not None:
             if hooks.passes.is_cycled:
@@ -485,12 +493,6 @@ class KeptLoader(StandIn, BaseLoader):
                 self._num_given = log.num_used
             with self._attempt(way):
                 reader.repeat_epochs(way)
-            if not log.first and not log.reads.newest and not log.is_borrowed:
-                suspect(
-                    name,
-                    "its batches show no tensor, number or string that could verify its position",
-                    "Let the batches be tuples, dicts or dataclasses.",
-                )
             if hooks.epoch != hooks.current_epoch:  # the code of the later epoch must come after it
                 self.seek()
         hooks.call_before_records(self._keep)
@@ -514,22 +516,18 @@ class KeptLoader(StandIn, BaseLoader):
             self._context.note_changes([f"{self._name} begins again, because its {changes[0]}"])
             reader.forget()
         elif min_epoch < 0 <= newest:
-            epochs = [of_rank for (of_rank,) in self._gather(epoch)]
-            if max_epoch != self._compared_epoch:
+            num_used = reader.passes[-1].num_used if reader.passes else 0
+            epochs, counts = zip(*self._gather(epoch, num_used), strict=True)
+            # If the others have read different numbers of batches, none can stand for this rank.
+            known = {count for its, count in zip(epochs, counts, strict=True) if its == newest}
+            if max_epoch != self._compared_epoch or (len(known) > 1 and newest == hooks.epoch):
                 raise ConfigError(
                     f"the position of rank {epochs.index(-1)} in {self._name} is gone with its "
                     f"node: start the job again with --roll-back 1. {self._WAY_ON}"
                 )
-            donor, rank = epochs.index(newest), self._context.rank
-            of_donor = broadcast(data, donor, None)
+            of_donor = broadcast(data, epochs.index(newest), None)
             if not data:
-                reader.borrow(of_donor, array.array("I", self._firsts)[rank])
-                suspect(
-                    self._name,
-                    f"rank {rank} has lost its position, and can only read as many batches as "
-                    f"rank {donor}",
-                    "Start the job again with --roll-back 1.",
-                )
+                reader.borrow(of_donor, array.array("I", self._firsts)[self._context.rank])
 
     def seek(self, *, with_end: bool = False) -> None:
         """Find the position in the current epoch, unless this was done; see `repeat_pass`."""
@@ -543,7 +541,8 @@ class KeptLoader(StandIn, BaseLoader):
     def _attempt(self, way: Way) -> Iterator[None]:
         """Let the next call of the train function try a longer way if this one fails."""
         try:
-            yield
+            with self._reader.variables.keeping(self._protected):
+                yield
         except OtherBatches as other:
             line = f"{self._name} does not repeat its batches from {_FROM[way]}: {other}"
             following = self._reader.possible(way + 1)
@@ -556,13 +555,6 @@ class KeptLoader(StandIn, BaseLoader):
                 "augmentation a seed and a generator of its own, do not shuffle in place, and keep "
                 f"the data as it was. {accept if may_go_on else self._WAY_ON}"
             ) from other
-        if self._reader.is_unproven and not _has_no_buffer(self.iterable):
-            suspect(
-                self._name,
-                "only its latest batches verify its position, as the steps change a random number "
-                "generator or a value that it uses",
-                "Give the loader a generator or a state of its own.",
-            )
 
     # ------------------------------------------------------------ the calls of the job
 
@@ -617,12 +609,10 @@ class KeptLoader(StandIn, BaseLoader):
 
     def end_epoch(self) -> None:
         if self._num_given % self.update_size:
-            suspect(
-                f"gradients after {self._name}",
-                "an epoch has ended within an accumulation",
-                f"Give each epoch a multiple of {self.update_size} batches.",
+            raise ConfigError(
+                f"an epoch of {self._name} has ended within an accumulation of the framework, "
+                f"which a stop would lose: give it a multiple of {self.update_size} batches"
             )
-            self.update_size = 1
         if not self._hooks.passes.end_epoch():
             if self._reader is not None:
                 self._reader.end_epoch()
@@ -718,11 +708,6 @@ class KeptIterator(KeptLoader):
 
 class _KeptPass(map):  # type: ignore[type-arg]
     """The iterator of a kept loader. It has no frame, so no traceback keeps its pass open."""
-
-
-def _has_no_buffer(loader: Any) -> bool:
-    """Return whether a batch follows from its indices, so the newest ones show the position."""
-    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
 def _raise_if_failed(batch: Any) -> Any:

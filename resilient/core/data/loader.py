@@ -605,7 +605,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
     def begin_training(self, name: str, *, is_over: bool = False) -> None:
         if self._indexed is not None and not is_over:
             self._follow_worker_init_fn(self._indexed)
-            self._indexed.resume(Position(self._hooks.epoch, self._num_taken))
+            self._indexed.resume(Position(self._hooks.epoch, self._num_taken), self._note_changes)
 
     def starts_over(self) -> bool:
         return starts_over(self)

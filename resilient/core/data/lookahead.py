@@ -21,7 +21,6 @@ from contextlib import nullcontext, suppress
 from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.data.contents import BatchChecksum, checksum_of, own_copy
 from resilient.core.data.interfaces import Hooks, LoadInputs
 from resilient.core.data.processes import LoadRequest, WorkerRandom
@@ -112,10 +111,10 @@ class Window:
             hooks.show_step(None)
             self._random.write(before)
         if checksum != inputs.checksum:
-            suspect(
-                hooks.writes.name,
-                "a batch differs from the one that lookahead= has shown before the interruption",
-                "Let no batch depend on the model, on a protected object, or on a counter.",
+            hooks.refuse_unless_handled(
+                "a batch differs from the one that lookahead= has shown before the interruption: "
+                "let no batch depend on the model, a protected object, a counter or an unseeded "
+                "generator"
             )
         return _Loaded(data, workers, inputs)
 

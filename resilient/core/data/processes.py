@@ -23,7 +23,6 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from resilient.core import on_demand
-from resilient.core.checks.suspicions import suspect
 from resilient.core.data.contents import BatchChecksum, checksum_of
 from resilient.core.data.order import set_epoch
 from resilient.core.data.variables import Values, VariableWatch
@@ -256,7 +255,7 @@ class FirstPasses(Fields):
 
     Torch draws this seed only in the first pass. So a loader must not draw it after a fault, if the
     same loader has done so before. The order in which the set-up creates them shows which loaders
-    are the same. A loop may create a loader once or in each epoch, so such a loader is suspected.
+    are the same. A loader of the loop draws its seed again, so it may serve only one step.
 
     Attributes:
         protected: the ids of the protected objects. Any other generator begins again anyway.
@@ -265,6 +264,7 @@ class FirstPasses(Fields):
         is_set_up: returns whether the running code draws the same numbers in each call.
         is_repeated: returns whether a loader is in a protected one, which repeats its draws.
         is_of_framework: returns whether a framework runs the loop.
+        step: returns `job.step`.
         handled: the arguments of `job.mark_handled`.
     """
 
@@ -275,13 +275,16 @@ class FirstPasses(Fields):
         is_set_up: Callable[[], bool],
         is_repeated: Callable[[Any], bool],
         is_of_framework: Callable[[], bool],
+        step: Callable[[], int],
         handled: Collection[str],
     ) -> None:
-        self._is_of_framework, self._handled = is_of_framework, handled
+        self._is_of_framework, self._step, self._handled = is_of_framework, step, handled
+        self._first_steps = weakref.WeakKeyDictionary[Any, int]()  # of the loaders of the loop
         self.protected: set[int] = set()
         self._is_set_up, self._is_repeated = is_set_up, is_repeated
         self._keys = weakref.WeakKeyDictionary[Any, str]()
         self._begun, self._counts = weakref.WeakSet[Any](), Counter[str]()
+        self._has_late = False
         self._drawn: set[str] = set()
         self._noted: set[str] = set()  # see `note_drawn`
         self._patches = contextlib.ExitStack()
@@ -293,6 +296,27 @@ class FirstPasses(Fields):
         usual(loader, *args, **kwargs)
         if _has_first_pass(loader):
             self._keys[loader] = self._new_key(loader, "") if self._is_set_up() else _LATE
+            if self._keys[loader] == _LATE and not (self._has_late or self._is_of_framework()):
+                self._has_late = True
+                patch(DataLoader, "__iter__", around(self._iterate), until=self._patches)
+
+    def _iterate(self, usual: Any, loader: DataLoader, /) -> Any:
+        if _has_first_pass(loader) and not self._is_repeated(loader):
+            self.check_late(loader)
+        return usual(loader)
+
+    def check_late(self, loader: DataLoader) -> None:
+        """Raise ConfigError if a pass begins over a loader that the loop has created, and has read
+        in an earlier step."""
+        name, is_late = type(loader.dataset).__name__, self._keys.get(loader) == _LATE
+        if not is_late or loader.generator or self._is_of_framework() or name in self._handled:
+            return
+        if self._first_steps.setdefault(loader, self._step()) != self._step():
+            raise ConfigError(
+                f"the loop has created a DataLoader over {name} with persistent_workers=True, and "
+                "reads it again. After a fault, it would draw its seed a second time, which "
+                "changes the random numbers of the training: create it before job.protect()"
+            )
 
     def _new_key(self, loader: DataLoader, more: str) -> str:
         kind = f"{type(loader).__name__}({type(loader.dataset).__name__}{more})"
@@ -319,14 +343,6 @@ class FirstPasses(Fields):
             is_first = key not in self._drawn or self._is_set_up()
             self._drawn.add(key)
             return is_first
-        if key in self._drawn and loader.generator is None:  # see `skip_first_draw`
-            self._drawn.remove(key)
-            suspect(
-                type(loader.dataset).__name__,
-                "the loop has created its DataLoader with persistent_workers=True, which draws its "
-                "seed again",
-                "Create this loader before job.protect().",
-            )
         return True
 
     def must_not_draw(self, dataset: Any) -> bool:
@@ -353,8 +369,7 @@ class FirstPasses(Fields):
             loader.generator, loader.collate_fn, loader.worker_init_fn = given
 
     def read(self) -> dict[str, Any]:
-        late = {self._keys[loader] for loader in self._begun} & {_LATE}
-        return dict.fromkeys(sorted(self._drawn | late), True)
+        return dict.fromkeys(sorted(self._drawn), True)
 
     def write(self, values: dict[str, Any]) -> None:
         self._drawn = self._noted.union(values)

@@ -9,7 +9,7 @@ A loader has inputs that the training changes, too: the global generators, and i
 variables.py). So the log of a pass has the value of each input that something else has changed
 between two reads. It keeps the first and the newest of these *changes*. If some are missing, the
 batches in between may rightly differ, so only the first and the newest batches must be equal. This
-is no proof if the loader may hide a buffer, so such a loader is suspected.
+is no proof if the loader hides a buffer, but such a buffer hardly ever passes by chance.
 
 The generators of persistent data workers are inputs, too (order/worker_generators.py). Only recent
 passes keep their inputs, and the log stores a run of equal older passes as a number.
@@ -41,7 +41,7 @@ from resilient.core.data.kinds import is_builtin_iterator
 from resilient.core.data.libraries import library_states
 from resilient.core.data.lookahead import BatchQueue
 from resilient.core.data.order.worker_generators import KEY, WorkerGenerators
-from resilient.core.data.variables import Values, Variables, encoded
+from resilient.core.data.variables import Values, Variables
 from resilient.core.gradients.batches import mix
 from resilient.core.protocol.steps import StepSpans, has_step, joined_steps
 from resilient.core.state.objects.values import dump, load
@@ -68,6 +68,7 @@ A single batch can be equal by chance."""
 
 _OPENING = -1  # the index of the call of `iter`
 _MAX_CHANGES, _MAX_CHANGED_BYTES = 4096, 96 << 10  # of one input in one pass
+_MIN_CHANGES, _MAX_RECENT_BYTES = 2 + 2 * NUM_VERIFIED, 2 << 20  # for the newest batches
 _MAX_EARLIER_BYTES, _MAX_PASSES = 64 << 10, 512
 _CLOSE_WAIT_S, _EXIT_WAIT_S = 1.0, 60.0
 
@@ -138,7 +139,9 @@ class PassLog(msgspec.Struct, array_like=True):
         """Add a change. The first two stay, because a sampler draws its order there."""
         changes = self.changes.setdefault(key, [])
         changes.append((index, value))
-        if len(changes) > max(3, min(_MAX_CHANGES, _MAX_CHANGED_BYTES // (1 + len(value)))):
+        size = 1 + len(value)
+        num_recent = min(_MIN_CHANGES, _MAX_RECENT_BYTES // size)
+        if len(changes) > max(3, num_recent, min(_MAX_CHANGES, _MAX_CHANGED_BYTES // size)):
             self.complete_from = max(self.complete_from, changes[3][0])
             del changes[2]
 
@@ -221,7 +224,6 @@ class LoaderReader:
         passes: all passes of the training so far.
         iterator: of the newest pass. None: it is over, or was not found again yet.
         why_no_state: the reason why the newest state of the loader cannot be used, or "".
-        is_unproven: the newest batches were repeated, but not all of those before them.
         held: empty, or the result of the newest read if the loop gets each batch one read late.
             A recovery then produces it again.
         queue: the batches after the newest read, if there is a `lookahead`. A read fills it first.
@@ -230,6 +232,7 @@ class LoaderReader:
     Args:
         begin: returns a new iterator of the loader for an epoch.
         per_step, state_every: the number of batches in a step, and of steps between two states.
+        first: see `Variables`.
     """
 
     def __init__(
@@ -240,13 +243,14 @@ class LoaderReader:
         per_step: int,
         state_every: int,
         lookahead: int = 0,
+        first: Values | None = None,
     ) -> None:
         self.passes: list[PassLog] = []
         self.iterator: Any = None
         self.held: list[Any] = []
         self.collected: list[Any] | None = None
         self.queue, self.lookahead = BatchQueue(lookahead), lookahead
-        self.variables, self.why_no_state = Variables(loader), ""
+        self.variables, self.why_no_state = Variables(loader, first), ""
         self._loader, self._begin, self._hooks = loader, begin, hooks
         self._parts = self.variables.parts.values()
         self._watch = LoaderWatch(hooks.check_interrupted)
@@ -254,7 +258,7 @@ class LoaderReader:
         workers = getattr(loader, "num_workers", 0)
         self._num_workers = max(1, workers) if type(workers) is int else 1
         self._random, self._left = RandomState(), Generators()
-        self._scalars: dict[tuple[str, str], Any] | None = None  # None: a thread changes them
+        self._marks: dict[str, Any] | None = None  # None: a thread changes them
         self._opened: NewPass | None = None  # until its first read
         self._unsummed: list[BatchChecksum] = []
         self._early: deque[Any] = deque()  # a skipped batch has left only its checksum
@@ -270,7 +274,7 @@ class LoaderReader:
         self._after_batches: Values = {}
         self._seeds = self.variables.first_generators()
         self._own: Values = {}  # what the reads of borrowed passes have changed on this rank
-        self.is_unproven = self._is_borrowed = False
+        self._is_borrowed = False
         self._mark: list[int] = []  # of a generator, after its newest read
 
     @property
@@ -289,7 +293,7 @@ class LoaderReader:
         """Return whether a thread of the loader may change its variables now."""
         return (
             self.iterator is not None
-            and (self._scalars is None or self.variables.is_busy)
+            and (self._marks is None or self.variables.is_busy)
             and not self._hooks.is_after_batches
         )
 
@@ -354,7 +358,7 @@ class LoaderReader:
         opened.log.epoch = self._hooks.epoch  # the iterator may be older than its first read
         self.passes.append(opened.log)
         self.iterator, self._opened, self._left = opened.iterator, opened, opened.after
-        self._scalars, self._next_state = None, 1
+        self._marks, self._next_state = None, 1
         self._encode_earlier()
 
     def _clear_queue(self) -> int:
@@ -381,10 +385,10 @@ class LoaderReader:
         self._unsummed.append(_checksum(batch))
         if self._opened is not None:
             self._end_opening(self._opened)
-        elif self._scalars is not None:
-            self._scalars = self.variables.scalars()
+        elif self._marks is not None:
+            self._marks = self.variables.marks()
         if bookmark is not None:
-            own = {} if self._scalars is None else self.variables.generators()
+            own = {} if self._marks is None else self.variables.generators()
             self._unverified, self._num_since_state = bookmark._replace(own_generators=own), 0
         self._num_since_state += 0 not in self._hooks.next_skips  # stay before the substitute
         if self._unverified and self._num_since_state >= self._num_verified:
@@ -426,29 +430,29 @@ class LoaderReader:
     def _notice_writes(self) -> None:
         """Note what the script has changed in the variables since the last read."""
         if self._mark and self._mark != _mark_of_generator(self._loader):
-            self._hooks.writes.suspect_direct_read()
-        if self._scalars is None or self.iterator is None:
+            self._hooks.writes.was_read_directly = True
+        if self._marks is None or self.iterator is None:
             return
-        before, self._scalars = self._scalars, self.variables.scalars()
-        if self._scalars != before:
-            for place, value in self._scalars.items() - before.items():
-                data = value if type(value) is bytes else encoded(value)
-                self.passes[-1].note(".".join(place), self.num_read, data)
+        before, self._marks = self._marks, self.variables.marks()
+        if self._marks != before:
+            for key, _ in self._marks.items() - before.items():
+                if data := self.variables.value_of(key):
+                    self.passes[-1].note(key, self.num_read, data)
 
     def _end_opening(self, opened: NewPass) -> None:
         """Ask for the length, which the script may never do. So it must have no effect."""
         self._opened = None
-        self._watch_scalars(opened.old_threads)
+        self._watch_variables(opened.old_threads)
         variables = self.variables.read()
         with self._asking(), self._hooks.writes.reading(is_batch=False), suppress(Exception):
             opened.log.length = len(self._loader)
-        if self._scalars is not None:
+        if self._marks is not None:
             self.variables.write(variables)
-            self._scalars = self.variables.scalars()
+            self._marks = self.variables.marks()
 
-    def _watch_scalars(self, old_threads: frozenset[threading.Thread]) -> None:
+    def _watch_variables(self, old_threads: frozenset[threading.Thread]) -> None:
         is_alone = all(map(is_thread_of_torch, set(threading.enumerate()) - old_threads))
-        self._scalars = self.variables.scalars() if is_alone else None
+        self._marks = self.variables.marks() if is_alone else None
 
     def _read_state(self, index: int) -> _Bookmark | None:
         """Return the state if one is due. The data workers have then made equally many batches."""
@@ -506,7 +510,7 @@ class LoaderReader:
         """Stop the data workers. An iterator may wait for ever for a thread of its own."""
         self._watch.kill(self._parts)
         closers = library_states.closers_of(self._loader, self._parts, self.iterator)
-        held = [self.iterator] if self._scalars is None and self.iterator is not None else []
+        held = [self.iterator] if self._marks is None and self.iterator is not None else []
         self.drop()
 
         def close_all() -> None:
@@ -737,7 +741,7 @@ class LoaderReader:
         log.reads, log.used, log.has_ended = log.used or log.reads, None, log.has_ended and with_end
         log.failed = [index for index in log.failed if index < log.reads.num]
         self._repeat(len(self.passes) - 1, way, log.reads.num + log.has_ended)
-        self._watch_scalars(threads)
+        self._watch_variables(threads)
 
     def _repeat(self, number: int, way: Way, stop: int) -> None:
         """Make the reads of a pass before the index `stop` again, and compare their batches."""
@@ -793,8 +797,7 @@ class LoaderReader:
         if log.is_borrowed:
             log.reads, log.is_borrowed = reads, False
             self._encode_earlier()
-        self.is_unproven = reads != log.reads
-        if self.is_unproven and (is_complete or reads.recent != log.reads.recent):
+        if reads != log.reads and (is_complete or reads.recent != log.reads.recent):
             raise OtherBatches(f"epoch {log.epoch} has other batches before batch {reads.num}")
 
     def _take_again(self, log: PassLog, index: int) -> Any:

@@ -10,9 +10,11 @@ checksums of the batches decide whether this way was right.
 changed belongs to the data,** as a cache or an open file does. It is not restored,
 unless it is a generator. **The other changes come back together or not at all,** because a number
 may describe a large array beside it. Small values are copied. A large value has only a hash, so the
-code that runs again after a fault must make it again. Otherwise the job stops.
+code that runs again after a fault must make it again. Any other change of a large value is refused.
 """
 
+import argparse
+import dataclasses
 import enum
 import functools
 import queue
@@ -22,15 +24,16 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
 from operator import is_
-from types import CellType, FunctionType, GeneratorType, MethodType
+from types import CellType, FunctionType, GeneratorType, MethodType, SimpleNamespace
 from typing import Any
 
 import numpy
-from torch import Tensor, nn
+from torch import Tensor, nn, strided
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.data.contents import Hasher, is_part
 from resilient.core.data.libraries import properties_of
+from resilient.core.imports import is_script_module
+from resilient.core.state.objects import scope
 from resilient.core.state.objects.plain import Fields
 from resilient.core.state.objects.values import Converter, dump, fill, is_generator, load
 from resilient.core.state.objects.walk import is_of_runtime
@@ -42,36 +45,64 @@ Values = dict[str, bytes]
 
 _SCALARS = frozenset({type(None), bool, int, float, str, numpy.float64, numpy.int64})
 _MAX_DEPTH, _MAX_PARTS, _MAX_ITEMS = 6, 64, 256
+_MAX_WEIGHT_BYTES = {Tensor: 1 << 20, numpy.ndarray: 32 << 10}  # each read compares an array
 _CONTENT = "cell_contents"
 
 
 class Variables:
-    """Reads and writes the variables of the parts that a loader has now.
+    """Reads and writes the variables of the parts that a loader has now, and of their settings.
 
     Attributes:
         parts: by their paths.
         has_iterator: one of them is or has an iterator, which may go on from epoch to epoch.
+        first: the values that the setup has left, which are the same in each call.
+
+    Args:
+        first: an earlier value of this attribute, because a restore may have changed a part.
     """
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, first: Values | None = None) -> None:
         self.parts = parts_in(loader)
         values = [value for part in self.parts.values() for value in attributes_in(part).values()]
         self.has_iterator = any(issubclass(type(value), Iterator) for value in [loader, *values])
         # A thread that is at work already may change any variable at any time.
         self.is_busy = any(isinstance(value, (threading.Thread, queue.Queue)) for value in values)
-        self._owners = {} if self.is_busy else self.parts
-        self._first = self._encoded()
+        self._owners = {} if self.is_busy else self.parts | _settings_in(self.parts)
+        self.first = self._encoded() if first is None else first
+        self._marked: list[Any] = []  # no new value may get the id of one of these
 
-    def scalars(self) -> dict[tuple[str, str], Any]:
-        """Return the numbers, the strings and the encoded generators, by part and name."""
-        found, generators = {}, {}
+    def marks(self) -> dict[str, Any]:
+        """Return for each small variable a cheap value that shows its changes."""
+        found, generators, marked = {}, {}, []
         for path, part in self._owners.items():
             for name, value in _with_properties(part).items():
                 if type(value) in _SCALARS:
-                    found[path, name] = value
+                    found[f"{path}.{name}"] = value
                 elif is_generator(value):  # many transforms may share one
-                    generators[id(value)] = (path, name), value
-        return found | {place: encoded(value) for place, value in generators.values()}
+                    generators[id(value)] = f"{path}.{name}", value
+                elif _is_small(path, value):
+                    found[f"{path}.{name}"] = value if type(value) is tuple else _mark_of(value)
+                    marked.append(value)
+        self._marked = marked
+        return found | {key: encoded(value) for key, value in generators.values()}
+
+    def value_of(self, key: str) -> bytes:
+        """Return a key of `marks` in its encoded form, or b"" if it has none."""
+        path, _, name = key.rpartition(".")
+        with suppress(ConfigError, RuntimeError):
+            return encoded(_with_properties(self._owners[path])[name])
+        return b""
+
+    @contextmanager
+    def keeping(self, protected: Collection[int]) -> Iterator[None]:
+        """Undo the changes of this block in the settings that the job restores by itself."""
+        settings = (item for item in self._owners.items() if item[0] not in self.parts)
+        paths = {path for path, one in settings if id(one) in protected or scope.is_restored(one)}
+        before = self._encoded() if paths else {}
+        yield
+        for key, data in before.items() - (self._encoded() if paths else {}).items():
+            if key.rpartition(".")[0] in paths:
+                self.assign(key, data)
 
     def generators(self) -> Values:
         return self._encoded(is_generator)
@@ -80,31 +111,31 @@ class Variables:
         found = {}
         for path, part in self._owners.items():
             for name, value in _with_properties(part).items():
-                if (is_wanted or _is_small)(value):
+                if is_wanted(value) if is_wanted else _is_small(path, value):
                     with suppress(ConfigError, RuntimeError):
                         found[f"{path}.{name}"] = encoded(value)
         return found
 
     def read(self) -> Values:
         """Return the variables that differ from their first values."""
-        return {key: data for key, data in self._encoded().items() if self._first.get(key) != data}
+        return {key: data for key, data in self._encoded().items() if self.first.get(key) != data}
 
     def first_generators(self) -> Values:
         """Return the first states of the generators, which the set-up may leave to chance."""
         owners = self._owners.items()
         found = {f"{path}.{k}": v for path, part in owners for k, v in attributes_in(part).items()}
         keys = {id(value): key for key, value in found.items() if is_generator(value)}
-        return {key: self._first[key] for key in keys.values() if key in self._first}
+        return {key: self.first[key] for key in keys.values() if key in self.first}
 
     def begin_with(self, generators: Values) -> None:
         """Make a result of `first_generators` a part of the first values."""
         self.write(generators)
-        self._first = self._encoded()
+        self.first = self._encoded()
 
     def write(self, values: Values) -> None:
         """Return to a result of `read`, from this or another process."""
         now = self._encoded()
-        wanted = {key: data for key, data in self._first.items() if key in now} | values
+        wanted = {key: data for key, data in self.first.items() if key in now} | values
         for key, data in wanted.items():
             if now.get(key) != data:
                 self.assign(key, data)
@@ -145,6 +176,19 @@ def parts_in(loader: Any, ignored: Collection[int] = ()) -> dict[str, Any]:
     return found
 
 
+def _settings_in(parts: dict[str, Any]) -> dict[str, Any]:
+    """Return the namespaces and dataclasses that the parts hold, such as a `resilient.State`."""
+    found = {}
+    for path, part in parts.items():
+        for name, value in attributes_in(part).items():
+            kind = type(value)
+            is_own = dataclasses.is_dataclass(kind) and is_script_module(kind.__module__)
+            is_namespace = issubclass(kind, (SimpleNamespace, argparse.Namespace))
+            if (is_namespace or (is_own and kind.__dictoffset__)) and not is_part(value):
+                found.setdefault(id(value), (f"{path}.{name}", value))
+    return dict(found.values())
+
+
 def _inner(value: Any) -> dict[Any, Any]:
     """Return the objects in which further parts may be, by name."""
     kind = type(value)
@@ -174,14 +218,17 @@ def _with_properties(part: Any) -> dict[str, Any]:
     return attributes_in(part) | {name: getattr(part, name) for name in properties_of(part)}
 
 
-def _is_small(value: Any) -> bool:
+def _is_small(path: str, value: Any) -> bool:
+    """Return whether a value is copied. A sampler may have a weight for each sample."""
     kind = type(value)
-    if kind in (list, tuple):
-        return len(value) <= _MAX_ITEMS and _SCALARS.issuperset(map(type, value))
-    if kind is Tensor:
-        return bool(value.is_cpu and value.numel() <= _MAX_ITEMS and not value.requires_grad)
-    if kind is numpy.ndarray:
-        return bool(value.size <= _MAX_ITEMS)
+    if kind in (list, tuple, dict):
+        items = chain(value, value.values()) if kind is dict else value
+        return len(value) <= _MAX_ITEMS and _SCALARS.issuperset(map(type, items))
+    if kind is Tensor and (value.layout is not strided or not value.is_cpu or value.requires_grad):
+        return False
+    if kind in (Tensor, numpy.ndarray):
+        is_weights = path.endswith("sampler") and value.nbytes <= _MAX_WEIGHT_BYTES[kind]
+        return bool(is_weights or value.nbytes <= _MAX_ITEMS * value.itemsize)
     return kind in _SCALARS or is_generator(value)
 
 
@@ -195,7 +242,7 @@ REMAKE = (
 _ABSENT = object()
 _MUTABLE = list, dict, set, Tensor, numpy.ndarray
 _OF_EACH_MODULE = frozenset(vars(nn.Module())) - {"training", "_modules", "_buffers"}
-_COMPARED_AFTER = frozenset(16**power for power in range(1, 8))  # batches in this call
+_COMPARED_AFTER = frozenset(16**power for power in range(8))  # batches in this call
 
 
 class VariableWatch:
@@ -296,7 +343,8 @@ def _mark_of(value: Any) -> Any:
         return id(value), items if _SCALARS.issuperset(map(type, items)) else tuple(map(id, items))
     if kind is Tensor and not value.is_inference():
         return id(value), version_of(value)
-    return id(value), value.tobytes() if kind is numpy.ndarray and _is_small(value) else None
+    is_compared = kind is numpy.ndarray and value.nbytes <= _MAX_WEIGHT_BYTES[kind]
+    return id(value), value.tobytes() if is_compared else None
 
 
 def _decoded(data: bytes) -> Any:
@@ -310,7 +358,7 @@ class _How(bytes, enum.Enum):
         FILLED: the variable still has its first object, for which there may be other names.
         CREATED: a read has made this generator. A new read must do so again, because it may open
             a file at the same time.
-        CACHE: a large value that looks like a cache or an open file. It is not suspected.
+        CACHE: a large value that looks like a cache or an open file. It is not refused.
     """
 
     FILLED, ASSIGNED, CREATED, LARGE, CACHE = b"f", b"a", b"g", b"l", b"c"
@@ -336,18 +384,23 @@ class Writes(Fields):
         is_kept: its reader restores the small values.
         follows_reader: the reader has found the position. It may lack the end of the last step.
         shows_protected: the pipeline has a protected object, which any step may change.
+        was_read_directly: the script has moved an iterator of the loader by itself.
     """
 
     def __init__(self) -> None:
         self.moments: dict[str, Values] = {}
         self.of_data: set[str] = set()
         self.missing: set[str] = set()
-        self._known_missing: set[str] = set()  # those of them whose hash shows a difference
+        self._known_missing: set[str] = set()  # those of them that certainly differ
+        # Results of `_large_changes`: those that the code before the batches has made, and those at
+        # the end of the last epoch. The latter is None from the first step of an epoch on.
+        self._repeated: dict[str, Any] = {}
+        self._left: dict[str, Any] | None = {}
         self.is_busy: Callable[[], bool] = bool
         self.is_elsewhere: Callable[[Any, str], bool] = lambda part, name: False
         self.draws_here = self.is_stream = self.is_kept = self.follows_reader = False
         self._changes: Values = {}
-        self.is_reading = self._was_read_directly = False
+        self.is_reading = self.was_read_directly = False
         self.begin("", None, {})
 
     def begin(self, name: str, pipeline: Any, protected: dict[int, Any]) -> None:
@@ -360,7 +413,7 @@ class Writes(Fields):
         self._names = dict.fromkeys(protected, "") | {id(v): k for k, v in watch.parts.items()}
         self._first_marks, self._first = watch.marks, dict[str, tuple[Any, bytes]]()
         for key in watch.marks:
-            if data := _copy_of(value := watch.get(key)):
+            if data := _copy_of(key, value := watch.get(key)):
                 self._first[key] = value, data
         self._hashes: Values = {}
         self._first_hashes = self._hashes = self._read_hashes()
@@ -433,7 +486,7 @@ class Writes(Fields):
 
     def end_epoch(self) -> None:
         self.compare()
-        self._is_due = True
+        self._is_due, self._left = True, self._large_changes()
 
     @property
     def _large(self) -> set[str]:
@@ -454,7 +507,7 @@ class Writes(Fields):
                 self._changes[key] = _How.CREATED + (data or encoded(value))
             return
         first, first_data = self._first.get(key, (_ABSENT, b""))
-        data = data or _copy_of(value)
+        data = data or _copy_of(key, value)
         if data and data == first_data:
             return
         was_large = key in self._first_marks and not first_data and not self.is_kept
@@ -489,7 +542,12 @@ class Writes(Fields):
         created = {key for key, data in changes.items() if data[:1] == _How.CREATED}
         return created | {key for key in changes if is_generator(self.watch.get(key))}
 
-    def shared(self) -> set[str]:
+    def numbers(self) -> dict[str, int]:
+        """Return the variables that are whole numbers. Call this within `reading`."""
+        self._notice()
+        return {key: mark for key, mark in self.watch.marks.items() if type(mark) is int}
+
+    def _shared(self) -> set[str]:
         """Return the changed variables that running data workers see, too."""
         return {key for key in self._changes if _is_shared(self.watch.get(key))}
 
@@ -498,7 +556,7 @@ class Writes(Fields):
         """Give the variables a result of `copied` in this block. Call this within `reading`."""
         watch, now = self.watch, self.copied()
         keys = {key for key, _ in now.items() ^ earlier.items()} | self.generators_in(now)
-        keys = set() if self.missing else keys - self._large - self.shared()
+        keys = set() if self.missing else keys - self._large - self._shared()
         objects = {key: watch.get(key) for key in keys - self.generators_in(now | earlier)}
         for key in keys:
             self._put(key, earlier.get(key))
@@ -541,8 +599,13 @@ class Writes(Fields):
             self.compare()
         now = self._changes
         other = {key for key, data in wanted.items() if now.get(key) != data or len(data) == 1}
+        # An older release has only the hash of some values that are small.
+        hashed = {key: _How.LARGE + data for key, data in self._hashes.items() if data}
+        other -= {key for key in large if wanted[key] == hashed.get(key)}
         self.missing = set()
-        self._known_missing = {key for key in large & other if len(wanted[key]) > 1}
+        self._known_missing = {
+            key for key in large & other if len(wanted[key]) > 1 or key not in now
+        }
         if large & other:
             named = large & other if self.is_kept else other
             self.missing = {"" if wanted[key][:1] == _How.CACHE else key for key in named}
@@ -561,66 +624,65 @@ class Writes(Fields):
         self._changes |= {key: copied[key] for key in keys & copied.keys()}
         self.of_data.update(key for key, data in copied.items() if data[:1] == _How.CREATED)
 
-    # ------------------------------------------------------------ suspicions
+    # ------------------------------------------------------------ what a recovery loses
 
     def unmarked_ids(self) -> set[int]:
         """Return the ids of the values in which only a hash shows a write."""
-        values = (self.watch.get(key) for key in self._of_script(set(self.watch.marks)))
-        return {id(value) for value in values if type(value) in (list, dict, numpy.ndarray)}
+        watch, found = self.watch, set()
+        for key in watch.marks:
+            value, (part, name) = watch.get(key), watch.place_of(key)
+            is_large = type(value) in (list, dict, numpy.ndarray) and not _copy_of(key, value)
+            if is_large and "cache" not in key and not self.is_elsewhere(part, name):
+                found.add(id(value))
+        return found
 
-    def suspect_direct_read(self) -> None:
-        """Note that the script has moved an iterator of a kept loader by itself."""
-        if self.is_kept and not self._was_read_directly:
-            self._was_read_directly = True
-            suspect(
-                self.name,
-                "the script also reads its data directly, which a recovery does not repeat",
-                "Create a second loader for these reads.",
-            )
+    def _large_changes(self) -> dict[str, Any]:
+        """Return the hash of each large value that the script has changed, or else its mark."""
+        return {
+            key: data[1:] or self.watch.marks.get(key)
+            for key, data in self._changes.items()
+            if data[:1] == _How.LARGE and not scope.is_restored(self.watch.get(key))
+        }
+
+    def unrepeated(self, is_handled: Callable[[str], bool]) -> list[str]:
+        """Return the large values whose change no recovery would repeat, because a step or the code
+        after the batches has made it. Call this at the beginning of each step."""
+
+        def names() -> list[str]:
+            changes = self._large_changes().items()
+            found = (self.listed([key]) for key, now in changes if self._repeated.get(key) != now)
+            return sorted(name for name in found if not is_handled(name))
+
+        if self._left is not None:
+            if _How.LARGE in self._changes.values():  # it was changed after a peek
+                self.compare()
+            old, self._left = self._left.items() - self._repeated.items(), None
+            self._repeated = dict(self._large_changes().items() - old)
+        if not self._changes or not names():
+            return []
+        self.compare()  # a new object may have the old content
+        return names()
 
     def lost(self) -> list[str]:
         """Return the names of the large values that the restore has certainly not brought back."""
         return [self.listed([key]) for key in sorted(self.missing & self._known_missing)]
 
-    def suspect_missing(self) -> None:
-        """Note what the restore has not brought back, because the first step begins."""
-        keys = self.generators_in(self._changes)
-        waiting = {key for key in keys if not is_generator(self.watch.get(key))}
-        for key in waiting:
-            del self._changes[key]
-        self._suspect_lost(self.missing - {""} | waiting)
+    def forget_missing(self) -> None:
+        """Go on without what the restore has not brought back, because a step begins."""
+        for key in self.generators_in(self._changes):
+            if not is_generator(self.watch.get(key)):
+                del self._changes[key]
         self.missing = set()
-
-    def suspect_unrecorded(self) -> None:
-        """Note the changes that no record has, because a fault or a stop has ended the training."""
-        # If a comparison is due, the code before the batches has made them, which runs again.
-        if not self._num_batches or self._is_due or self.is_busy():
-            return
-        self._notice()
-        marked = {key for key, data in self._changes.items() if len(data) == 1}
-        changed = self._take_other_hashes() - marked - _copied_in(self._changes).keys()
-        self._suspect_lost(self._of_script(changed))
-
-    def _of_script(self, keys: set[str]) -> set[str]:
-        keys = {key for key in keys if "cache" not in key and not _is_small(self.watch.get(key))}
-        return {key for key in keys if not self.is_elsewhere(*self.watch.place_of(key))}
-
-    def _suspect_lost(self, keys: set[str]) -> None:
-        for key in sorted(keys):
-            suspect(
-                self.listed([key]),
-                "the training has changed the data, which continues without this change",
-                REMAKE,
-            )
 
     def listed(self, keys: Collection[str]) -> str:
         return ", ".join(self.name + key.removesuffix(f".{_CONTENT}") for key in sorted(keys)[:8])
 
 
-def _copy_of(value: Any) -> bytes:
+def _copy_of(key: str, value: Any) -> bytes:
     """Return a small value in its encoded form, and b"" for any other one."""
     with suppress(ConfigError, RuntimeError):
-        if _is_small(value) and not (type(value) is str and len(value) > _MAX_ITEMS**2):
+        is_long = type(value) is str and len(value) > _MAX_ITEMS**2
+        if _is_small(key.rpartition(".")[0], value) and not is_long:
             return encoded(value)
     return b""
 

@@ -42,6 +42,14 @@ _BLAMED = "_resilient_batch"  # the attribute of an error that `BatchHooks.blame
 NUM_STEPS = 3
 """A pass that gives batches in so many steps is a part of the training."""
 
+MAX_BATCHES_IN_SETUP = 2000
+"""A search for the learning rate needs fewer batches. With more, `job.protect` is missing."""
+
+NOTHING_PROTECTED = (
+    "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the loop. Otherwise "
+    "a fault loses the training state"
+)
+
 
 class StepInputs(Protocol):
     """Sees what the protected loaders give the loop in a step, and may replace it."""
@@ -61,12 +69,14 @@ class LoaderLinks:
         at_first_request: is called when the script requests its first protected batch.
         handled: the arguments of `job.mark_handled`.
         inputs: an extension may set it for the step in progress.
+        num_early_batches: the requests with which the script may have trained before `job.protect`.
     """
 
     at_first_request: Callable[[], None]
     first_passes: FirstPasses
     handled: Collection[str]
     inputs: StepInputs | None = None
+    num_early_batches: int = 0
 
 
 class BatchHooks:
@@ -303,7 +313,11 @@ class BatchHooks:
 
     def is_first_pass(self) -> bool:
         loader = self.loader
-        return isinstance(loader, DataLoader) and self._links.first_passes.is_first(loader)
+        if not isinstance(loader, DataLoader):
+            return False
+        if not self.protected:
+            self._links.first_passes.check_late(loader)
+        return self._links.first_passes.is_first(loader)
 
     def must_not_draw(self, dataset: Any) -> bool:
         return self._links.first_passes.must_not_draw(dataset)
@@ -427,6 +441,7 @@ class BatchHooks:
         if self in steps.pending:
             steps.extend_step(ends_epoch=self.loader.is_at_end)
             return True
+        self._epochs.passes.check_read()
         self._links.at_first_request()
         steps.go_on()
         return not self._epochs.has_made(steps.step)
@@ -448,11 +463,11 @@ class BatchHooks:
             ConfigError: the script trains on them.
         """
         steps = self._steps
-        if self.trains and not steps.is_protected and steps.gradients.are_watched:
-            raise ConfigError(
-                "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
-                "loop. Otherwise a fault loses the training state"
-            )
+        if not steps.is_protected:  # a recovery repeats the whole setup
+            self._links.num_early_batches += steps.gradients.are_watched and torch.is_grad_enabled()
+            if self._links.num_early_batches > MAX_BATCHES_IN_SETUP:
+                raise ConfigError(NOTHING_PROTECTED)
+            return
         if torch.is_grad_enabled():
             self._steps_of_pass.add(steps.step)
         # Within a step and after the batches, a recovery repeats the whole pass.
@@ -484,19 +499,25 @@ class BatchHooks:
                 self.announce_step(is_last=batch.is_last, num_left=batch.num_left)
 
     def _check_writes(self) -> None:
-        """Refuse to train on data that is known to lack a change from before the fault.
+        """Refuse to train on data that a recovery has not brought back, or would not.
 
         Repeated steps would show this only if they used the changed entries. In the loop of a
-        framework, the change may be its own bookkeeping, so it is only suspected.
+        framework, a change may be its own bookkeeping.
         """
-        lost = self.writes.lost() if self.loader in self._epochs.all_loaders else ()
-        for name in lost:
+        writes = self.writes
+        is_of_script = self.loader in self._epochs.all_loaders
+        for name in [*writes.lost(), *writes.unrepeated(self.is_handled)] if is_of_script else ():
             if not self.is_handled(name):
                 self.refuse(
                     f"the training has changed {name}, and a recovery cannot restore it. {REMAKE} "
                     f'To go on without the change, call job.mark_handled("{name}")'
                 )
-        self.writes.suspect_missing()
+        writes.forget_missing()
+        if writes.was_read_directly and writes.is_kept:
+            self.refuse_unless_handled(
+                f"the script also reads the data of {self.name} directly, which a recovery would "
+                "not repeat: create a second loader for these reads"
+            )
 
     def announce_step(self, *, is_last: bool, num_left: int | None = None) -> None:
         """Let the step in progress own the newest batch. The arguments are those of the batch."""

@@ -353,6 +353,7 @@ class TrainCall:
         The training is finished, unless the function has returned because of a stop.
         """
         steps, protected = self.steps, self.context.protected
+        self.loaders.check_protected()
         is_stopped = self.stopping.may_return_for_stop()
         if not (steps.is_protected or is_stopped):
             self._refuse_return_in_recovery()
@@ -420,8 +421,9 @@ class TrainCall:
         adapters.end_call()
         self.steps.close()
         self.epochs.close()
-        checks_data = is_interrupted and not self.is_dry_run
-        self.loaders.close(is_interrupted=is_interrupted, checks_data=checks_data)
+        self.loaders.close(is_interrupted=is_interrupted)
         self._mesh = self._data_mesh = None
+        if is_interrupted and (registry := self.context.protected.registry) is not None:
+            registry.undo_pruning()  # the next call may get the same module
         self.context.protected.release()
         self._fields.detach(resets=is_interrupted)

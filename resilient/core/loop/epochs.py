@@ -568,7 +568,7 @@ class Epochs(Replicated, StepHooks):
         self.close()
         self._replay.check_unseen_writes()
         self.check_untrained()
-        self._steps.end_epoch(advance, flag=is_stopped)
+        self._steps.end_epoch(advance, flag=is_stopped, may_span=not has_returned)
         self._forbidden = None
         if not has_returned:
             self._steps.check()

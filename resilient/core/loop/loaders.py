@@ -1,7 +1,6 @@
 """Creates the loaders of `job.loader`, protects them, and releases them at the end of the call."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -14,7 +13,7 @@ from resilient.core.data import libraries
 from resilient.core.data.base import BaseLoader, LoaderContext
 from resilient.core.data.processes import FirstPasses
 from resilient.core.devices.generation import GenerationContext
-from resilient.core.loop.batch_hooks import BatchHooks, LoaderLinks
+from resilient.core.loop.batch_hooks import NOTHING_PROTECTED, BatchHooks, LoaderLinks
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.epochs import Epochs
 from resilient.core.loop.extension import Objects
@@ -63,6 +62,7 @@ class Loaders:
             lambda: not steps.is_protected or epochs.are_ahead,
             self._is_in_protected,
             lambda: steps.has_loaders and not epochs.loaders,
+            lambda: steps.step,
             handled,
         )
         self.links = LoaderLinks(self._at_request, self._first_passes, handled)
@@ -203,17 +203,18 @@ class Loaders:
         parts = (part for writes in watched for part in writes.watch.parts.values())
         return any(writes.is_reading for writes in watched) or any(part is loader for part in parts)
 
-    def close(self, *, is_interrupted: bool, checks_data: bool) -> None:
+    def check_protected(self) -> None:
+        """Raise ConfigError if the train function has returned after an unprotected training."""
+        if self.links.num_early_batches and not self._steps.is_protected:
+            raise ConfigError(NOTHING_PROTECTED)
+
+    def close(self, *, is_interrupted: bool) -> None:
         """Release all loaders.
 
         Args:
             is_interrupted: the train function will be called again.
-            checks_data: suspect the changes to the data that no checkpoint has recorded.
         """
         for hooks in (*self._of_set_up, *self._of_loop):
-            if checks_data:
-                with suppress(RuntimeError):  # the fault may be one of the device
-                    hooks.writes.suspect_unrecorded()
             hooks.loader.release()
         self._epochs.new_loaders.close()
         self._epochs.passes.close()

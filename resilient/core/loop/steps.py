@@ -18,7 +18,9 @@ comes without notice. So after a `break`, a fault returns to an older checkpoint
 
 An epoch can also end when its last step is counted already: the script leaves the loop before
 `optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
-which gives the step a new version; see sections.py. Each epoch ends with a checkpoint.
+which gives the step a new version; see sections.py. Each epoch ends with a checkpoint,
+unless an accumulation goes on in the next epoch. Its gradients may differ between the ranks, or lie
+inside FSDP, so the checkpoint waits until that step has ended.
 
 **The end of a loader does not end a step.** A script that reads a short group of batches ahead
 meets this end before its optimizer step. Another script never makes that step. So the section
@@ -39,7 +41,6 @@ import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.devices import timeouts
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.devices.step_clock import StepClock
@@ -192,6 +193,9 @@ class Steps:
         self._is_in_body = False  # of the newest step, which is counted
         self._has_begun = False  # the work between two steps has run in this call
         self._is_late = False  # the loader of this epoch has ended within a step
+        self._has_accumulated = False  # the step in progress has had a backward pass
+        self._spans_epochs = False  # it has begun in an earlier epoch
+        self._step_after_epoch = -1  # the newest step that has done so
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._is_on_cpu, self._undo = device.type == "cpu", ExitStack()
@@ -242,7 +246,8 @@ class Steps:
     @property
     def is_between_steps(self) -> bool:
         """Whether the loop has received no batch and made no step since the newest one ended."""
-        return self.phase is StepPhase.STEPPING and not (self.pending or self.is_made)
+        is_in_step = self.pending or self.is_made or self._spans_epochs
+        return self.phase is StepPhase.STEPPING and not is_in_step
 
     @property
     def has_lost_connection(self) -> bool:
@@ -451,6 +456,7 @@ class Steps:
         is_long = False
         if self.strategy.ends_with_update:  # otherwise each step has many batches
             self._num_further_batches += 1
+            self._has_accumulated |= self.gradients.has_run
             is_long = self._num_further_batches % MAX_BATCHES_IN_STEP == 0
         for hooks in self.hooks:
             hooks.extend_step(is_long=is_long, ends_epoch=ends_epoch)
@@ -534,6 +540,9 @@ class Steps:
         context.page.commit(context.step)
         self.has_stepped = self._is_in_body = True
         self._batches_per_step, self._num_further_batches = 1 + self._num_further_batches, 0
+        if self._spans_epochs:  # it makes up for the checkpoint of the epoch
+            self._step_after_epoch = context.step
+        self._has_accumulated = self._spans_epochs = False
         self.votes.end_step()
         self.strategy.after_step()
         self.connections.update()
@@ -549,6 +558,7 @@ class Steps:
         # Code after `job.commit` may keep the checkpoint of a task from counting during that task.
         has_task = self.body.has_commits and any(self.sections.recurring.due(step + 1))
         is_wanted = is_again or has_task or checkpoints.is_wanted(step)
+        is_wanted |= step == self._step_after_epoch
         # Such a strategy needs the parameters of the step before.
         if is_wanted or checkpoints.is_due(step) or not self.strategy.ends_with_update:
             checkpoints.take(is_wanted=is_wanted, is_open=None if self.has_loaders else is_open)
@@ -593,7 +603,8 @@ class Steps:
             if not self._has_begun:  # a rank comes here again if it alone peeks at a batch
                 self._has_begun = True
                 self.checkpoints.copy_restored()
-            self.checkpoints.stop_if_due()
+            if not self._spans_epochs:  # the next start would repeat the code that wants the stop
+                self.checkpoints.stop_if_due()
             self.reached("between-steps")
 
     def run_tasks(self) -> None:
@@ -663,7 +674,8 @@ class Steps:
 
     def _after_section(self) -> None:
         """Give the newest step its next version, and its checkpoint if it has one."""
-        if self.is_between_steps or self.phase is StepPhase.BEFORE_BATCHES:
+        is_before_step = self.phase is StepPhase.BEFORE_BATCHES and not self._spans_epochs
+        if self.is_between_steps or is_before_step:
             self._live.num_sections += 1
             if self.checkpoints.step == self._context.step:
                 self.checkpoints.take(is_open=self.checkpoints.is_open or None)
@@ -728,26 +740,27 @@ class Steps:
             self._after_batches = self.sections.begin(AFTER_BATCHES, may_write=False)
         self._protected.begin_change()
 
-    def end_epoch(self, advance: Callable[[bool], None], *, flag: bool = False) -> None:
+    def end_epoch(
+        self, advance: Callable[[bool], None], *, flag: bool = False, may_span: bool = False
+    ) -> None:
         """Wait until every rank has run the code after the batches, and take a checkpoint.
 
         Args:
             advance: moves the protected position in the data to the next epoch. Its argument is
                 whether any rank has passed a true `flag`.
+            may_span: a further epoch follows, in which an accumulation may go on. This is
+                equal on all ranks, and excludes `flag`.
         """
         self.end_batches()
         self.end_late_step()
-        if self._is_late and self._live.has_gradients():
-            suspect(
-                "gradients",
-                "an epoch ends with gradients that no optimizer has used",
-                "Call optimizer.step() after the last batch, too",
-            )
+        if self._is_late and self.strategy.ends_with_update:
+            self._has_accumulated |= self.gradients.has_run
+        spans = may_span and self._has_accumulated and self.phase is StepPhase.AMENDING
         self._is_late = False
         section, self._context.client.is_interruptible = self._after_batches, False
         assert section is not None
         self.check()
-        has_flag = not self.votes.wait_for_all(flag=flag)
+        has_flag = not self.votes.wait_for_all(flag=flag or spans)
         self.checkpoints.compare_ranks()
         self.pending.clear()  # `zip` may have taken a further batch of a longer loader
         advance(has_flag)
@@ -758,5 +771,6 @@ class Steps:
         else:
             self._live.num_sections += 1
         self._move(StepPhase.STEPPING)
-        self._is_in_body = False
-        self.checkpoints.take()
+        self._is_in_body, self._spans_epochs = False, may_span and has_flag
+        if not self._spans_epochs:
+            self.checkpoints.take()

@@ -267,6 +267,22 @@ def derived_attributes(module: nn.Module) -> list[str]:
     ]
 
 
+def forward_pre_hooks(module: nn.Module) -> dict[int, Any]:
+    """Return the hooks that run before the forward pass of a module, by reference."""
+    return module._forward_pre_hooks
+
+
+def pruning_hooks(module: nn.Module) -> dict[str, int]:
+    """Return the key in `forward_pre_hooks` for each name whose mask torch applies as usual."""
+    kind: Any = getattr(sys.modules.get("torch.nn.utils.prune"), "BasePruningMethod", ())
+    return {
+        hook._tensor_name: key
+        for key, hook in module._forward_pre_hooks.items()
+        if isinstance(hook, kind)
+        and (type(hook).__call__, type(hook).apply_mask) == (kind.__call__, kind.apply_mask)
+    }
+
+
 def is_saved(module: nn.Module, name: str) -> bool:
     """Return whether `module.state_dict()` contains the parameter or buffer with this name."""
     return name not in module._non_persistent_buffers_set

@@ -40,10 +40,11 @@ class OtherReads:
         step = self._steps.step if self._steps.has_stepped else None
         if owners := [writes for writes in self._protected if writes.is_reading]:
             self._owners[iterator] = owners[0]
-        elif iterator in self._owners:
+        elif iterator in self._owners and num_before:
             if step is not None:  # before that, a look repeats one before the fault
-                self._owners[iterator].suspect_direct_read()
+                self._owners[iterator].was_read_directly = True
         elif not num_before or iterator not in self._steps_of:
+            self._owners.pop(iterator, None)  # persistent workers keep it for a pass of the script
             self._steps_of[iterator] = {step}
         elif torch.is_grad_enabled() and len(seen := self._steps_of[iterator]) < NUM_STEPS:
             seen.add(step)

@@ -196,13 +196,12 @@ def run(form: Any, faults: Any, *, rebuild: bool = True, is_noisy: bool = True, 
 @pytest.mark.slow
 @pytest.mark.parametrize("rebuild", [True, False])
 @pytest.mark.parametrize("form", FORMS)
-def test_each_step_has_the_batches_of_plain_torch(form, rebuild, suspected):
+def test_each_step_has_the_batches_of_plain_torch(form, rebuild):
     is_noisy = not (rebuild and "cycled" in form.__name__)
     expected = run(form, None, is_noisy=is_noisy)
     assert len(expected) == NUM_EPOCHS * NUM_STEPS
     for faults in (), range(1, len(expected)), (2, 7, 12):
         assert run(form, faults, rebuild=rebuild, is_noisy=is_noisy) == expected, faults
-    assert not suspected
 
 
 @pytest.mark.parametrize("form", [cycled, generator_across_epochs])

@@ -168,7 +168,7 @@ class Counted(IterableDataset):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda data: data, DataLoader, StatefulDataLoader])
-def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap, suspected):
+def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap):
     training = KeptTraining(lambda: wrap(Counted()), train, state_every=10)
     expected, Counted.num_reads = training.plain(2), 0
     found = training.until(2, 50)
@@ -177,7 +177,7 @@ def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap, 
         Counted.num_reads = 0
         found += (steps := training.until(*fault))
         assert 8 <= Counted.num_reads - len(steps) <= 20
-    assert found == expected and not suspected
+    assert found == expected
 
 
 def test_an_incomplete_state_is_not_accepted():
@@ -239,7 +239,7 @@ def test_a_stream_that_outlasts_its_epochs_never_begins_again():
 
 
 @pytest.mark.slow
-def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(suspected):
+def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position():
     def mixture():
         sources = [itertools.count(1000 * number) for number in range(3)]
         return (next(sources[torch.randint(3, ())]) for _ in range(70))
@@ -249,10 +249,9 @@ def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(suspected):
         training = KeptTraining(lambda: mixture, train)
         try:
             found = training.until(1, step) + training.until(1)
-            assert found == training.plain(1) or "only its latest" in suspected["loader"]
+            assert found == training.plain(1)
         except ConfigError:
             num_refused += 1
-        suspected.clear()
     assert num_refused > 30
 
 

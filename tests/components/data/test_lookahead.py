@@ -139,12 +139,12 @@ def test_a_batch_is_loaded_again_with_the_variables_of_its_first_load(capfd):
     assert found == expected and not capfd.readouterr().err
 
 
-def test_a_batch_that_differs_from_the_one_that_was_shown_is_suspected(suspected):
+def test_a_batch_that_differs_from_the_one_that_was_shown_is_refused():
     next(iter(old := make_loader([0, 1, 2, 3], 1, lookahead=2)))
     loader = hand_over(old, make_loader([0, 1, 2, 3], 1, lookahead=2))
     loader.dataset[2] = 7
-    next(iter(loader))
-    assert "lookahead= has shown" in suspected[""]
+    with pytest.raises(ConfigError, match="lookahead= has shown"):
+        next(iter(loader))
 
 
 @pytest.mark.parametrize("options", [{}, {"max_batch_size": 2}], ids=str)

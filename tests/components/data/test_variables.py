@@ -1,9 +1,8 @@
-"""What the training changes in its data comes back after a fault, or it is suspected."""
+"""What the training changes in its data comes back after a fault, or it is refused."""
 
 import contextlib
 import functools
 import multiprocessing
-import os
 import random
 from pathlib import Path
 from types import SimpleNamespace
@@ -93,9 +92,8 @@ class Training:
         job.protect(model=model, optimizer=optimizer, loader=loader)
         return self._steps(loader, job.epochs(3), optimizer, check)
 
-    def assert_exact(self, suspected: Any, faults: tuple[int, ...] = FAULTS) -> None:
+    def assert_exact(self, faults: tuple[int, ...] = FAULTS) -> None:
         assert self.with_faults(faults) == self.plain()
-        assert not suspected
 
 
 def grow(loader: Any, epoch: int) -> None:
@@ -105,11 +103,11 @@ def grow(loader: Any, epoch: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1}, PERSISTENT], ids=str)
-def test_small_writes_before_within_and_after_the_batches_count_once(options, suspected):
+def test_small_writes_before_within_and_after_the_batches_count_once(options):
     def make() -> DataLoader:
         return DataLoader(Data(), 2, sampler=WeightedRandomSampler([1] * 8, 8), **options)
 
-    Training(make, grow, grow, grow).assert_exact(suspected)
+    Training(make, grow, grow, grow).assert_exact()
 
 
 class Lazy(Data):
@@ -129,20 +127,18 @@ class Lazy(Data):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"num_workers": 2}, PERSISTENT], ids=str)
-def test_the_generators_of_a_data_set_continue_and_its_caches_raise_no_suspicion(
-    options, suspected
-):
-    Training(lambda: DataLoader(Lazy(), 2, **options)).assert_exact(suspected, (1, *FAULTS))
+def test_the_generators_of_a_data_set_continue_and_its_caches_are_accepted(options):
+    Training(lambda: DataLoader(Lazy(), 2, **options)).assert_exact((1, *FAULTS))
 
 
-def test_the_caches_in_a_kept_loader_raise_no_suspicion(suspected):
+def test_the_caches_in_a_kept_loader_are_accepted():
     class Filling(Lazy):
         def noise(self, index: int) -> float:
             self.file = memoryview(b"12345678")
             self.seen[index] = self.decoded[index] = True
             return self.early.random()
 
-    Training(lambda: DataLoader(Filling(), 2), rebuild=False).assert_exact(suspected)
+    Training(lambda: DataLoader(Filling(), 2), rebuild=False).assert_exact()
 
 
 def new_transform(loader: Any, epoch: int) -> None:
@@ -156,52 +152,51 @@ def one_entry(loader: Any, epoch: int) -> None:
 
 @pytest.mark.parametrize("rebuild", [True, False])
 @pytest.mark.parametrize(
-    ("code", "fault", "name"),
+    ("code", "faults", "name", "step"),
     [
-        ({"after": new_transform}, 4, "transform"),
-        ({"after": one_entry}, 4, "table"),
-        ({"before": one_entry}, 6, "table"),
+        ({"after": new_transform}, (), "transform", 4),
+        ({"after": one_entry}, (), "table", 4),
+        ({"within": new_transform}, (), "transform", 1),
+        ({"within": one_entry}, (), "table", 1),
+        ({"before": one_entry}, (6,), "table", 6),
     ],
 )
-def test_a_job_does_not_train_on_without_a_large_change(code, fault, name, rebuild):
+def test_a_large_change_is_refused_as_soon_as_it_is_known_to_be_lost(
+    code, faults, name, step, rebuild
+):
     training = Training(lambda: DataLoader(Data(), 2), **code, rebuild=rebuild)
     with pytest.raises(ConfigError, match=f"has changed loader.dataset.{name}, and a recovery"):
-        training.with_faults((fault,))
+        training.with_faults(faults)
+    assert training.job.step == step
 
 
 @pytest.mark.parametrize("rebuild", [True, False])
-def test_a_large_change_that_only_a_survivor_finds_is_suspected(rebuild, suspected):
-    Training(lambda: DataLoader(Data(), 2), within=one_entry, rebuild=rebuild).with_faults((3,))
-    assert "without this change" in suspected["loader.dataset.table"]
-
-
-@pytest.mark.parametrize("rebuild", [True, False])
-def test_a_large_value_that_the_repeated_code_makes_again_is_exact(rebuild, suspected):
+def test_a_large_value_that_the_repeated_code_makes_again_is_exact(rebuild):
     training = Training(lambda: DataLoader(Data(), 2), new_transform, rebuild=rebuild)
-    training.assert_exact(suspected, (2, 6, 9))
+    training.assert_exact((2, 6, 9))
 
 
-def test_a_number_does_not_come_back_without_the_large_value_that_it_describes(suspected):
+def test_a_number_does_not_come_back_without_the_large_value_that_it_describes():
     def switch_once(loader: Any, epoch: int) -> None:
         if epoch and loader.dataset.factor == 1:
             new_transform(loader, 1)
 
-    Training(lambda: DataLoader(Data(), 2), switch_once).assert_exact(suspected, (6, 9))
+    Training(lambda: DataLoader(Data(), 2), switch_once).assert_exact((6, 9))
 
 
-def test_data_that_is_too_large_for_a_hash_is_not_suspected(suspected, monkeypatch):
+def test_data_that_is_too_large_for_a_hash_is_accepted(monkeypatch):
     monkeypatch.setattr(contents, "MAX_COST", 1000)
-    Training(lambda: DataLoader(Data(), 2)).assert_exact(suspected, (2,))
+    Training(lambda: DataLoader(Data(), 2)).assert_exact((2,))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before", "within", "after"])
 @pytest.mark.parametrize("options", [{"num_workers": 1}, PERSISTENT], ids=str)
-def test_another_number_of_data_workers_counts_from_the_next_pass(moment, options, suspected):
+def test_another_number_of_data_workers_counts_from_the_next_pass(moment, options):
     def change(loader: Any, epoch: int) -> None:
         loader.num_workers = max((loader.num_workers + 1) % 3, loader.persistent_workers)
 
-    Training(lambda: DataLoader(Data(), 2, **options), **{moment: change}).assert_exact(suspected)
+    Training(lambda: DataLoader(Data(), 2, **options), **{moment: change}).assert_exact()
 
 
 def test_a_write_that_the_order_of_this_epoch_cannot_follow_is_refused():
@@ -217,37 +212,38 @@ def test_a_write_that_the_order_of_this_epoch_cannot_follow_is_refused():
         training.with_faults(())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [2, 4])
-@pytest.mark.parametrize("num_workers", [0, 1])
-def test_other_data_that_a_load_finds_by_itself_is_suspected(
-    fault, num_workers, tmp_path, suspected
-):
-    class Listing(Data):
-        def __init__(self) -> None:
-            super().__init__()
-            (tmp_path / str(self.noise(0))).touch()
+def test_samples_that_follow_a_counter_are_refused_unlike_noise(fault):
+    class Counting(Data):
+        num_loaded = 0
 
         def noise(self, index: int) -> float:
-            return len(os.listdir(tmp_path))
+            self.num_loaded += 1
+            return self.num_loaded
 
-    Training(lambda: DataLoader(Listing(), 2, num_workers=num_workers)).with_faults((fault,))
-    assert "latest batch" in suspected["loader"]
+    class Unseeded(Data):
+        def noise(self, index: int) -> float:
+            self.index = index
+            return random.SystemRandom().random()
+
+    Training(lambda: DataLoader(Unseeded(), 2)).with_faults((fault,))
+    with pytest.raises(ConfigError, match=r"each load changes loader.dataset.num_loaded"):
+        Training(lambda: DataLoader(Counting(), 2)).with_faults((fault,))
 
 
 @pytest.mark.parametrize("kind", [list, numpy.array, torch.tensor])
-def test_one_other_entry_of_a_column_is_suspected(kind, suspected):
+def test_one_other_entry_of_a_column_is_refused(kind):
     values = iter([1, 1, 2])
 
     def make() -> DataLoader:
         return DataLoader(kind([*range(777), next(values), *range(222)]), 2, sampler=range(8))
 
-    Training(make).with_faults((2, 6))
-    assert "some entries" in suspected["loader.dataset"]
+    with pytest.raises(ConfigError, match=r"some entries of loader.dataset"):
+        Training(make).with_faults((2, 6))
 
 
 @pytest.mark.parametrize("kind", [str, Path])
-def test_files_may_move_without_a_suspicion(kind):
+def test_files_may_move(kind):
     def checksum(root: str, name: str) -> int:
         files = [(kind(f"{root}/{name if n == 777 else n}.png"), 0) for n in range(1000)]
         return checksum_of_samples(files, is_whole=True)
@@ -301,8 +297,8 @@ def evaluating(held_out: list[Any], form: str, data: Any) -> Training:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["plain", "kept", "built"])
-def test_persistent_workers_of_an_evaluation_draw_their_seed_once(held_out, form, suspected):
-    evaluating(held_out, form, range(4)).assert_exact(suspected, (2, 4, 8))
+def test_persistent_workers_of_an_evaluation_draw_their_seed_once(held_out, form):
+    evaluating(held_out, form, range(4)).assert_exact((2, 4, 8))
 
 
 @pytest.mark.parametrize("form", ["plain", "built"])
@@ -313,14 +309,14 @@ def test_persistent_workers_that_could_not_continue_are_refused(held_out, form):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["plain", "built"])
-def test_persistent_workers_may_draw_without_an_effect(held_out, form, suspected):
+def test_persistent_workers_may_draw_without_an_effect(held_out, form):
     class Certain(Data):
         def noise(self, index: int) -> float:
             return random.random() < 1
 
-    evaluating(held_out, form, Certain()).assert_exact(suspected, (8,))
+    evaluating(held_out, form, Certain()).assert_exact((8,))
 
 
-def test_persistent_workers_that_the_loop_creates_are_suspected(held_out, suspected):
-    evaluating(held_out, "late", Data()).with_faults((8,))
-    assert "created its DataLoader" in suspected["Data"]
+def test_persistent_workers_that_the_loop_creates_and_keeps_are_refused(held_out):
+    with pytest.raises(ConfigError, match="has created a DataLoader over Data"):
+        evaluating(held_out, "late", Data()).with_faults(())

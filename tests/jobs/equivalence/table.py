@@ -84,5 +84,6 @@ def all_rows() -> dict[str, Row]:
         "habit_scripts",
         "loader_scripts",
         "framework_scripts",
+        "changing_scripts",
     )
     return {name: found for module in modules for name, found in rows_of(module).items()}

@@ -20,7 +20,6 @@ Place = tuple[CodeType, int]
 
 _ENDS = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE")
 _JUMPS = ("JUMP_FORWARD", "JUMP_BACKWARD")
-_NAMES_OF_A_MERE_LOOP = frozenset({"iter", "next", "StopIteration"})
 _WRAPPERS = (tuple, zip, map, filter, enumerate, itertools.islice)
 _MAX_WRAPPERS = 4
 
@@ -98,11 +97,6 @@ def is_in_body(place: Place, frames: Iterable[FrameType]) -> bool:
 
 def _computes(code: CodeType) -> bool:
     return any(one.opname.startswith(("BINARY", "INPLACE")) for one in dis.get_instructions(code))
-
-
-def is_mere_loop(frame: FrameType) -> bool:
-    """Return whether a generator does nothing but pass batches on, so that a new one is equal."""
-    return _NAMES_OF_A_MERE_LOOP.issuperset(frame.f_code.co_names) and not _computes(frame.f_code)
 
 
 def counters_of(frame: FrameType) -> list[str]:

@@ -27,7 +27,6 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 import msgspec
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.data.beside import consumers
 from resilient.core.data.beside.consumers import IteratorCall, Place
 from resilient.core.state.small_state.rng import RandomState
@@ -111,6 +110,11 @@ class PassGroup:
                     f"{member.name} repeats, but no protected loader ends the epoch, so a recovery "
                     "would not find its end: read one of them directly in the `for` statement"
                 )
+
+    def check_read(self) -> None:
+        """Refuse an iterator that a recovery would not create again, because a step begins."""
+        for member in self.members:
+            member.check_read()
 
     def close(self) -> None:
         """Release the objects of the script, because the call of the train function is over."""
@@ -282,7 +286,7 @@ class Passes:
             )
 
     def _check_generators(self, repeaters: list[Any]) -> None:
-        """Refuse or suspect the generators around an iterator that have a state of their own."""
+        """Refuse the generators around an iterator that have a state of their own."""
         for frame in repeaters:
             if counters := consumers.counters_of(frame):
                 self._hooks.refuse_unless_handled(
@@ -290,12 +294,14 @@ class Passes:
                     f"variable {counters[0]}: keep it in a protected resilient.State, and change "
                     "it after each pass"
                 )
-            if self._is_heir and self.is_beside and not consumers.is_mere_loop(frame):
-                suspect(
-                    self.name,
-                    f"{frame.f_code.co_name}(), which repeats it, begins again from its top",
-                    "Let this generator change only protected objects, and only after a pass.",
-                )
+
+    def check_read(self) -> None:
+        """See `PassGroup.check_read`."""
+        if self.is_beside and self._pass.is_next_unread:
+            self._hooks.refuse_unless_handled(
+                f"a step has created an iterator over {self.name} for a later step, so a recovery "
+                "would continue the old one: create it directly before its first batch is needed"
+            )
 
     def take_over(self) -> None:
         """Let the iterator that has its first request resume the pass, or begin another one."""
@@ -352,12 +358,6 @@ class Passes:
         if not data or self.is_beside or not self._is_restored:
             return
         self.is_beside, self._pass = True, msgspec.msgpack.decode(data, type=_SavedPass)
-        if self._pass.is_next_unread:
-            suspect(
-                self.name,
-                "a step has created an iterator over it, which no step has read yet",
-                "Create each iterator directly before its first batch is needed.",
-            )
 
 
 class _WatchedPass(Iterator[Any]):

@@ -12,6 +12,9 @@ differs then comes from a division of the data.
 Data whose samples depend on nothing but the generators is made up or drawn at random, and has
 nothing to divide. If a rank cannot tell, the data counts as divided. kept.py still compares the
 real batches.
+
+A script may seed its sampler for each rank, also just before each epoch. So unless the order is
+torch's default one, the ranks must also have the same real order after the first step.
 """
 
 import itertools
@@ -26,10 +29,11 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from resilient.core.data import libraries
 from resilient.core.data.contents import BatchChecksum, Hasher, checksum_of
+from resilient.core.data.kinds import is_single_sampler
 from resilient.core.data.same_samples.fork import words_of_fork
 from resilient.core.data.variables import Variables, attributes_in, parts_in
 from resilient.core.state.objects.values import is_generator
-from resilient.core.state.small_state.rng import set_seed
+from resilient.core.state.small_state.rng import Generators, RandomState, set_seed
 from resilient.core.torch_private.data_loader import act_as_first_data_worker
 
 TIMEOUT_S = 20.0
@@ -53,8 +57,7 @@ def has_same_samples(
     def is_common(word: int) -> bool:
         return are_equal(word) and word >= 0
 
-    if type(iterable).__module__.startswith("tqdm"):  # usually, only that of rank 0 is enabled
-        iterable = iterable.iterable
+    iterable = _without_bar(iterable)
     loader = _loader_in(iterable)
     # Any other setting that differs may be the rank, so the fork is not needed.
     if not is_common(_UNKNOWN if loader is None else _settings_of(iterable, loader)):
@@ -67,6 +70,38 @@ def has_same_samples(
     if samples == _UNKNOWN and not isinstance(loader.dataset, IterableDataset):
         samples = _hash_of(loader.dataset)
     return is_common(samples)
+
+
+def own_sampler_of(iterable: Any) -> Any:
+    """Return the sampler of a loader if the script may seed it, or else None."""
+    loader = _loader_in(_without_bar(iterable))
+    if loader is None or isinstance(loader.dataset, IterableDataset):
+        return None
+    batches, sampler = loader.batch_sampler, loader.sampler
+    if batches is not None and not loader.batch_size:
+        return batches
+    has_generator = getattr(sampler, "generator", None) is not None
+    return sampler if has_generator or not is_single_sampler(sampler, loader.dataset) else None
+
+
+def has_same_order(
+    sampler: Any, are_equal: Callable[[int], bool], check: Callable[[], None]
+) -> bool:
+    """Return whether a sampler begins with the same indices on all ranks, with the generators as
+    they are. Collective. The arguments are those of `has_same_samples`."""
+    generators = RandomState().read()
+
+    def produce() -> Iterator[int]:
+        RandomState().write(Generators(python=generators.python))  # a fork seeds it anew
+        yield _checksum_of_order(sampler)
+
+    order, *_ = *words_of_fork(produce, TIMEOUT_S, check), _UNKNOWN
+    return are_equal(order) and order >= 0
+
+
+def _without_bar(iterable: Any) -> Any:
+    """Return what a progress bar reads. Usually, only that of rank 0 is enabled."""
+    return iterable.iterable if type(iterable).__module__.startswith("tqdm") else iterable
 
 
 def _loader_in(iterable: Any) -> DataLoader[Any] | None:
@@ -136,14 +171,17 @@ def _probe(loader: DataLoader[Any]) -> Iterator[int]:
     else:
         _seed(loader)
         sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-        batches = itertools.islice(sampler, _NUM_BATCHES)
-        yield 1 + checksum_of([repr(indices) for indices in batches])
+        yield 1 + _checksum_of_order(sampler)
     if loader.num_workers:
         act_as_first_data_worker(loader)
     samples = _samples_of(loader)
     # Noise without a seed hides whether the same index means the same sample.
     if isinstance(data, IterableDataset) or samples == _samples_of(loader):
         yield checksum_of(samples) if samples else _MADE_UP
+
+
+def _checksum_of_order(sampler: Any) -> int:
+    return checksum_of([repr(indices) for indices in itertools.islice(sampler, _NUM_BATCHES)])
 
 
 def _is_whole(batches: Any, data: Any) -> bool:

@@ -86,6 +86,7 @@ from resilient.core.torch_private.tensors import (
     is_dtensor,
     module_dicts,
     parameters_in,
+    pruning_hooks,
     scripted_names,
     submodules,
 )
@@ -761,6 +762,9 @@ class ModuleAttributes(Attributes):
         for key in [key for key in found if key[0] in self._further]:
             if _is_bookkeeping(self._further[key[0]], key[1]):
                 del found[key]
+        for path, name in [key for key, value in found.items() if isinstance(value, Tensor)]:
+            if isinstance(owner := self.owners[path], nn.Module) and name in pruning_hooks(owner):
+                del found[path, name]  # it was pruned since `begin`; see pruning.py
         if self._taken:
             for path, owner in self.owners.items():
                 if id(owner) in self._taken:  # also those that it has got since `begin`

@@ -4,7 +4,7 @@ The tensors are read directly, and not through the module's own `state_dict()`. 
 module runs, FSDP gathers nothing, and a surviving rank copies nothing.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, compress, repeat
 from operator import is_not, methodcaller
 from typing import Any, NamedTuple
@@ -12,13 +12,16 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from resilient.core.state.manifest import EXTRA_STATE, NOT_STORED
+from resilient.core.state.objects import pruning
 from resilient.core.state.objects.protectable import Protectable
 from resilient.core.torch_private.tensors import (
     has_own_saving,
+    is_dtensor,
     is_saved,
     local_tensor,
     module_buffers,
     module_dicts,
+    pruning_hooks,
     sharded_parameters,
     submodules,
     unwrapped,
@@ -48,6 +51,9 @@ class BufferSlot(NamedTuple):
             mine.copy_(saved)
 
 
+type Slot = BufferSlot | pruning.Product
+
+
 class ProtectedModule(Protectable):
     """A protected module. Its `tensors` are its parameters, and its `state_dict` has the results of
     `get_extra_state()`. A forward pass changes the `buffers`, so each checkpoint copies them.
@@ -57,12 +63,21 @@ class ProtectedModule(Protectable):
 
     Args:
         earlier: the other modules so far. A shared submodule belongs to the first one.
+        before: the same module earlier in this call of the train function.
     """
 
-    def __init__(self, module: nn.Module, earlier: Iterable[ProtectedModule] = ()) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        earlier: Iterable[ProtectedModule] = (),
+        before: ProtectedModule | None = None,
+    ) -> None:
         self._module = module
         self._parameters = dict(sharded_parameters(module))
         self._submodules = submodules(module)
+        self._first_names: list[str] = before._first_names if before else list(self._parameters)
+        if before is not None:
+            self._keep_first_names()
         owners = self._submodules.values()
         self._parameter_dicts, self._child_dicts = zip(*map(module_dicts, owners), strict=True)
         self._buffer_dicts = list(map(module_buffers, owners))
@@ -75,6 +90,30 @@ class ProtectedModule(Protectable):
                 taken.add(id(owner))
                 self.with_extra_state[f"{path}.{EXTRA_STATE}"] = owner
 
+    def _pruned_later(self) -> list[tuple[str, pruning.Product]]:
+        """Return the parameters that were pruned after `job.protect`, by their first names."""
+        found = [
+            (f"{path}.{name}".removeprefix("."), pruning.Product(owner, name))
+            for path, owner in submodules(self._module, remove_duplicate=False).items()
+            for name in pruning_hooks(owner)
+        ]
+        first = set(self._first_names) if found else ()
+        return [(name, product) for name, product in found if name in first]
+
+    def _keep_first_names(self) -> None:
+        params = self._parameters
+        if pruned := self._pruned_later():
+            params |= {name: params.pop(f"{name}_orig") for name, _ in pruned}
+            self._parameters = {k: params[k] for k in self._first_names if k in params} | params
+
+    def undo_pruning(self, kept: Collection[Slot | None]) -> None:
+        """Undo the pruning since `job.protect`, except for these products."""
+        undone = {product: name for name, product in self._pruned_later() if product not in kept}
+        for product, name in undone.items():
+            paths = (first.rpartition(".") for first in self._first_names)
+            order = [last for path, _, last in paths if path == name.rpartition(".")[0]]
+            pruning.undo(*product, order)
+
     def tensors(self) -> Mapping[str, Tensor]:
         return self._parameters
 
@@ -85,13 +124,16 @@ class ProtectedModule(Protectable):
         for key, value in state.items():
             self.with_extra_state[key].set_extra_state(value)
 
-    def buffers(self) -> Iterator[tuple[str, BufferSlot]]:
-        """Yield the path and the location of each registered buffer."""
+    def buffers(self) -> Iterator[tuple[str, Slot]]:
+        """Yield the path and the location of each registered buffer, and of each product."""
         for path, owner in self._submodules.items():
             for attribute, _ in module_buffers(owner).items():  # noqa: PERF102 (TorchScript)
                 yield f"{path}.{attribute}" if path else attribute, BufferSlot(owner, attribute)
+            for name in pruning_hooks(owner):
+                if not is_dtensor((product := pruning.Product(owner, name)).get()):
+                    yield f"{path}.{name}{pruning.SUFFIX}".removeprefix("."), product
 
-    def find_buffer(self, path: str) -> BufferSlot | None:
+    def find_buffer(self, path: str) -> Slot | None:
         """Find a buffer that the module has registered as None, or registers in its first
         forward."""
         owner: Any = self._module
@@ -99,7 +141,10 @@ class ProtectedModule(Protectable):
         for parent in parents:
             if not isinstance(owner := getattr(unwrapped(owner), parent, None), nn.Module):
                 return None
-        if attribute not in module_buffers(owner := unwrapped(owner)):
+        owner, name = unwrapped(owner), attribute.removesuffix(pruning.SUFFIX)
+        if name != attribute:
+            return pruning.Product(owner, name) if hasattr(owner, name) else None
+        if attribute not in module_buffers(owner):
             if getattr(owner, attribute, None) is not None:
                 return None
             if hasattr(owner, attribute):

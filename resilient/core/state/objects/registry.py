@@ -22,7 +22,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.core.state.encoding import Node, check_tensor, dtype_of, pack, unpack
 from resilient.core.state.manifest import Entry, MadeAs, Metadata, Scope, entry_of
-from resilient.core.state.objects.modules import BufferSlot, ProtectedModule
+from resilient.core.state.objects import pruning
+from resilient.core.state.objects.modules import ProtectedModule, Slot
 from resilient.core.state.objects.optimizer_attributes import driven_by
 from resilient.core.state.objects.optimizers import ProtectedOptimizer, with_driven
 from resilient.core.state.objects.protectable import (
@@ -49,7 +50,6 @@ from resilient.core.torch_private.tensors import (
     is_dtensor,
     is_flattened,
     local_tensor,
-    module_buffers,
     runs_step_hooks,
     scaler_state,
 )
@@ -116,7 +116,7 @@ class ProtectedObjects:
         self.scalers: list[torch.amp.GradScaler] = []
         self.of_rank: dict[str, Any] = {}
         self._modules: dict[str, ProtectedModule] = {}
-        self._buffers: dict[str, BufferSlot] = {}
+        self._buffers: dict[str, Slot] = {}
         self._others: list[tuple[str, Protectable]] = []
         self._unlimited: set[str] = set()  # what a checkpoint holds must continue
         self.schedulers: dict[str, ProtectedScheduler] = {}
@@ -124,7 +124,7 @@ class ProtectedObjects:
         self._derived: Tensors = {}  # those that an optimizer has, as with FSDP1
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
-                self._add_module(name, value)
+                self._add_module(name, value, before)
         self.declared: dict[str, Protectable] = {
             name: value
             for name, value in self.objects.items()
@@ -219,13 +219,14 @@ class ProtectedObjects:
 
     # ------------------------------------------------------------ registering
 
-    def _add_module(self, name: str, module: nn.Module) -> None:
+    def _add_module(self, name: str, module: nn.Module, before: ProtectedObjects | None) -> None:
         if not self._claimed.issuperset(map(id, flat_parameters(module))):
             raise ConfigError(
                 f"{name} has FSDP1 (FullyShardedDataParallel), but lies inside another object: "
                 "pass this module itself to job.protect()"
             )
-        self._modules[name] = ProtectedModule(module, self._modules.values())
+        old = before._modules[name] if before else None
+        self._modules[name] = ProtectedModule(module, self._modules.values(), old)
         self._add_parameters(name, self._modules[name])
         for path, slot in self._modules[name].buffers():
             if (buffer := slot.get()) is not None and id(buffer) not in self._claimed:
@@ -463,9 +464,7 @@ class ProtectedObjects:
     def read_buffers(self) -> Tensors:
         """Return the current buffers, without copying them."""
         return {
-            key: tensor
-            for key, (owner, attribute) in self._buffers.items()
-            if (tensor := module_buffers(owner).get(attribute)) is not None
+            key: tensor for key, slot in self._buffers.items() if (tensor := slot.get()) is not None
         }
 
     # ------------------------------------------------------------ writing
@@ -594,6 +593,12 @@ class ProtectedObjects:
         if slot := self._find_buffer(key):
             slot.set(tensor)
 
+    def undo_pruning(self, buffers: Iterable[str] = ()) -> None:
+        """Undo each pruning since `job.protect` that a state with these buffers does not have."""
+        kept = {self._find_buffer(key) for key in buffers if key.endswith(pruning.SUFFIX)}
+        for module in self._modules.values():
+            module.undo_pruning(kept)
+
     def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
         """Return the local tensor of a parameter. Raise ConfigError if it has another form."""
         param = self.parameters.get(key)
@@ -667,7 +672,7 @@ class ProtectedObjects:
         others, node = snapshot.others, snapshot.metadata.objects[name]
         return unpack(node, lambda key, kind: on_device(others[key].clone(), kind))
 
-    def _slots_for(self, saved: Tensors) -> dict[str, BufferSlot]:
+    def _slots_for(self, saved: Tensors) -> dict[str, Slot]:
         for key in saved:
             if self._find_buffer(key) is None:
                 raise ConfigError(
@@ -676,7 +681,7 @@ class ProtectedObjects:
                 )
         return {key: self._buffers[key] for key in saved}
 
-    def _find_buffer(self, key: str) -> BufferSlot | None:
+    def _find_buffer(self, key: str) -> Slot | None:
         """Return the location of a buffer, also if its module has not created it yet."""
         name, _, path = key.partition(".")
         is_late = key not in self._buffers and name in self._modules

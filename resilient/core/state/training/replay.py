@@ -4,9 +4,11 @@ The train function is called again from its top, so the code between `job.protec
 batch runs a second time. The restored step already includes its effects.
 """
 
+from contextlib import ExitStack
 from dataclasses import replace
 
 from resilient.core.state.checkpoint_state import NOTHING, PARAMETERS, CheckpointState
+from resilient.core.state.objects import pruning
 from resilient.core.state.small_state.record import EpochStart
 from resilient.core.state.snapshot import Tensors, local_of
 from resilient.core.state.training import settings
@@ -25,12 +27,14 @@ class Replay:
         self._changes = changes
         self._saved: Tensors = {}  # see `expect_repetition`
         self._has_unseen = False  # only the marks have checked the code that has run again
+        self._patches = ExitStack()
 
     def release(self) -> None:
         """Undo the writes of code that was interrupted, and free what was saved for this."""
         if self._live.checkpoint is not None:
             self.undo_writes(self._live.checkpoint)
         self._saved, self._has_unseen = {}, False
+        self._patches.close()
 
     def rewind_rng(self) -> None:
         """Set the random number generators back to the checkpoint, when the first batch is
@@ -75,6 +79,7 @@ class Replay:
         """
         live = self._live
         assert live.checkpoint is not None
+        pruning.allow_second_removal(until=self._patches)
         extent = max(live.known_writes.before_batches, PARAMETERS if is_unknown else NOTHING)
         tensors = live.checkpoint.tensors(extent).items()
         self._saved = {key: local_of(tensor).to("cpu", copy=True) for key, tensor in tensors}
@@ -101,6 +106,7 @@ class Replay:
         # The optimizers would use the memory of the copy.
         states = checkpoint.snapshot.states
         states = host_copies(states, {}) if live.keeps_copy else states
+        registry.undo_pruning(checkpoint.snapshot.buffers)
         registry.restore(replace(checkpoint.snapshot, states=states))
         checkpoint.mark()
 

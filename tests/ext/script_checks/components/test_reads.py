@@ -1,4 +1,4 @@
-"""Each use of the data that a recovery would not repeat is refused or suspected, and no other."""
+"""Each use of the data that a recovery would not repeat is refused, and no other."""
 
 import contextlib
 import itertools
@@ -46,17 +46,17 @@ def test_a_plain_loader_beside_the_protected_one(capfd, use):
 
 
 @pytest.mark.parametrize(
-    ("make", "num_suspected"),
+    ("make", "moves"),
     [
-        (lambda: DataLoader(range(4)), 0),
-        (lambda: DataLoader(range(4), num_workers=1, persistent_workers=True), 1),
-        (counting, 1),
-        (lambda: (batch for batch in DataLoader(range(99))), 1),
+        (lambda: DataLoader(range(4)), False),
+        (lambda: DataLoader(range(4), num_workers=1, persistent_workers=True), False),
+        (counting, True),
+        (lambda: (batch for batch in DataLoader(range(99))), True),
     ],
     ids=["new iterators", "persistent workers", "a generator", "both"],
 )
 @pytest.mark.parametrize("reads", [False, True])
-def test_a_read_of_the_original(suspected, make, num_suspected, reads):
+def test_a_read_of_the_original(capfd, make, moves, reads):
     @resilient.train
     def main(job):
         loader = job.loader(original := make())
@@ -67,8 +67,9 @@ def test_a_read_of_the_original(suspected, make, num_suspected, reads):
             if reads:
                 next(iter(original))
 
-    main()
-    assert sum("data directly" in why for why in suspected.values()) == num_suspected * reads
+    with pytest.raises(SystemExit) if moves and reads else contextlib.nullcontext():
+        main()
+    assert ("loader directly" in capfd.readouterr().err) == (moves and reads)
 
 
 @pytest.mark.parametrize("rebuild", [False, True])

@@ -22,7 +22,6 @@ from torch.utils.data import (
 )
 
 import resilient
-from resilient.core.checks import suspicions
 from resilient.errors import ConfigError
 
 DATA = TensorDataset(torch.randn(64, 4), torch.randint(0, 2, (64,)))
@@ -450,24 +449,6 @@ def test_a_wrapper_that_reads_ahead_is_suspected(suspected, reads_ahead):
 
     main()
     assert ("prefetched batches" in suspected) == reads_ahead
-
-
-def test_gradients_that_are_carried_into_the_next_epoch_are_suspected():
-    @resilient.train
-    def main(job):
-        model = DDP(nn.Linear(4, 2))
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        loader = job.loader(DATA, 8)
-        job.protect(model=model, optimizer=optimizer, loader=loader)
-        for _ in job.epochs(2):
-            for index, (x, _) in enumerate(loader):
-                model(x).sum().backward()
-                if index % 3 == 2:
-                    optimizer.step()
-                    optimizer.zero_grad()
-        return suspicions.found.pop("gradients").why
-
-    assert "no optimizer has used" in main()
 
 
 def test_exact_refuses_a_communication_hook(capfd):
