@@ -32,7 +32,6 @@ def suspected(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 def suspects(monkeypatch) -> list[str]:
     """The names of the values that the objects and the set-up suspect, in this order."""
     names: list[str] = []
-    modules = "ext.script_checks.unsaved.unrestored", "core.state.objects.optimizer_attributes"
-    for module in (*modules, "core.setup.initial_globals", "core.setup.first_call"):
+    for module in "core.setup.initial_globals", "core.setup.first_call":
         monkeypatch.setattr(f"resilient.{module}.suspect", lambda name, *_: names.append(name))
     return names

@@ -9,7 +9,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -27,6 +27,7 @@ from resilient.core.devices.generation import GenerationContext
 from resilient.core.gradients.local import GradientObservers
 from resilient.core.loop import epochs
 from resilient.core.loop.between_steps.call_sites import CallSite
+from resilient.core.loop.between_steps.loop_start import LoopStart
 from resilient.core.loop.between_steps.stopping import Stopping
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.extension import CallExtensions, Objects
@@ -87,6 +88,8 @@ class TrainCall:
         note_device(device)
         self.initial_globals: InitialGlobals | None = None
         self.handled_names: set[str] = set()
+        self._fields.of_script.handled = self.handled_names
+        self.loop_start = LoopStart(self._fields.of_script)
         self.needs_first_weights = False
         self.extensions = CallExtensions()
         self.steps = steps = Steps(context, generation_context, device, self.extensions)
@@ -266,8 +269,7 @@ class TrainCall:
 
     def leave_out(self, *objects: object) -> None:
         """Note that a framework looks after the state of these objects."""
-        for extension in self.extensions:
-            extension.leave_out(*objects)
+        self._fields.of_script.left_out += objects
 
     # ------------------------------------------------------------ the state
 
@@ -305,6 +307,8 @@ class TrainCall:
     def commit(self, site: CallSite = (), *, is_needed: bool = False) -> None:
         """End a step. A framework passes no site, because its adapter knows what follows."""
         steps = self.steps
+        if steps.is_protected:
+            self.loop_start.settle(site)
         always = steps.is_protected and not steps.optimizers
         steps.end_step(always=always, goes_on=steps.body.goes_on_after(site))
         if is_needed:
@@ -332,6 +336,7 @@ class TrainCall:
         self.steps.strategy.check_may_commit("job.skip()")
         if self._live.stepped:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
+        self.loop_start.settle(site)
         self.epochs.new_loaders.adopt()
         self.steps.end_step(always=True, goes_on=self.steps.body.goes_on_after(site))
         if not self.loaders.protected:  # `commit` may not follow
@@ -417,6 +422,8 @@ class TrainCall:
         if self.final_weights is not None:
             self.final_weights.close()
         self.local_gradients.close()
+        self.loop_start.close()
+        self.context.client.around_handler = nullcontext
         ddp.end_generation()
         adapters.end_call()
         self.steps.close()

@@ -5,6 +5,7 @@ one.
 """
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -31,13 +32,15 @@ class AgentConnection(Protocol):
     """The methods of `AgentClient` that a `Job` uses. `NoAgent` has them, too.
 
     Attributes:
-        has_stop_notice, deferred_exit, paused_generation, is_interruptible: see `AgentClient`.
+        has_stop_notice, deferred_exit, around_handler, paused_generation, is_interruptible: see
+            `AgentClient`.
     """
 
     page: Page
     has_stop_notice: bool
     got_sigterm: bool
     deferred_exit: SystemExit | None
+    around_handler: Callable[[], AbstractContextManager[None]]
     paused_generation: int
     has_agent: bool
     is_interruptible: bool
@@ -63,6 +66,7 @@ class NoAgent:
         self.has_stop_notice = self.is_interruptible = False
         self.has_handled_signal = self.got_sigterm = False
         self.deferred_exit: SystemExit | None = None
+        self.around_handler: Callable[[], AbstractContextManager[None]] = nullcontext
         self.paused_generation = -1
         self.has_agent = False
 

@@ -281,6 +281,8 @@ class Epochs(Replicated, StepHooks):
         self._enter_loop(num_epochs, max_steps, line)
         self.close()
         self._changes.keep_settings()
+        if self._fields.of_script.scope is None:
+            self._fields.of_script.begin()
         self._fields.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_stepped:
             is_last = self._loop == self._restored_loop and not (self.has_returned or stays_ended)

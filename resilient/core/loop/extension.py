@@ -114,9 +114,6 @@ class CallExtension(StepHooks):
     def use_first_weights(self) -> None:
         """No restore will overwrite the parameters, because a framework loads its checkpoint."""
 
-    def leave_out(self, *objects: object) -> None:
-        """A framework or a loader looks after the state of these objects."""
-
     # ------------------------------------------------------------ in `job.protect`
 
     def end_set_up(self) -> None:

@@ -73,6 +73,10 @@ def protect(
         extension.check_objects(objects)
     mesh = _find_mesh(call, objects)
     steps.watch(objects, mesh)
+    of_script = call.context.protected.fields.of_script
+    of_script.depth = steps.body.depth()
+    for hooks in call.loaders.protected:
+        call.leave_out(*hooks.writes.watch.parts.values())
 
     # Restore them.
     _meet_other_ranks(call)
@@ -301,9 +305,15 @@ def _approach_loop(call: TrainCall) -> None:
     """Prepare for the code between `job.protect` and the first step."""
     call.epochs.new_loaders.watched += [hooks.writes for hooks in call.loaders.protected]
     call.loaders.begin_training()
+    of_script, steps = call.context.protected.fields.of_script, call.steps
+    call.context.client.around_handler = of_script.ignoring_changes
     if call.epochs.loaders:
         call.epochs.approach_loop()
         return
-    if not call.steps.has_loaders:  # the next call of the runtime comes after the next step
-        call.steps.run_tasks()
+    if steps.has_loaders:  # a framework runs the loop
+        of_script.begin()
+    else:  # the next call of the runtime comes after the next step
+        has_tasks = any(steps.sections.recurring.due(steps.step))
+        call.loop_start.approach(is_restored=steps.step > 0, has_tasks=has_tasks)
+        steps.run_tasks()
     call.steps.reached("loop")

@@ -27,7 +27,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -82,6 +82,7 @@ class AgentClient:
         has_stop_notice: the node was asked to stop, and waits for the script.
         got_sigterm: this process has got SIGTERM.
         deferred_exit: what a signal handler of the script has raised; see `defer_exits`.
+        around_handler: returns the context in which such a handler runs.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
@@ -113,6 +114,7 @@ class AgentClient:
         self._notices: dict[type[Notice], Notice] = {}
         self.has_stop_notice = self.got_sigterm = False
         self.deferred_exit: SystemExit | None = None
+        self.around_handler: Callable[[], AbstractContextManager[None]] = nullcontext
         self._defers_exits = self._has_called_handler = False
         self.has_agent, self.paused_generation = True, -1
         self.is_interruptible = False
@@ -341,7 +343,8 @@ class AgentClient:
             self._own_signals.add(signum)
         self._has_called_handler = True
         try:
-            handler(signum, frame)
+            with self.around_handler():
+                handler(signum, frame)
         except SystemExit as error:
             if not self._defers_exits or os.getpid() != self._pid:
                 raise

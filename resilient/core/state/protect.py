@@ -88,6 +88,7 @@ class Protected:
         self.records, self.fields = self.rank_state.records, self.rank_state.fields
         self.records.may_publish = context.may_publish
         self.live = live = LiveState(context, self.rank_state)
+        self.fields.step = lambda: live.step
         self.changes = ScriptChanges(live)
         self.replay = Replay(context, live, self.changes)
         self.result = KeptResult(context, live, self.replay)
@@ -174,6 +175,7 @@ class Protected:
             generation,
             registry.objects,
             registry.optimizers,
+            has_mesh=mesh is not None,
         )
         options = self.context.own_options(copy_every, needs_first_weights)
         resumption = self._resumption

@@ -35,7 +35,7 @@ from resilient.core.devices.device import is_capturing
 from resilient.core.packages import Packages
 from resilient.core.patches import patch
 from resilient.core.state.fingerprint import checksums_of
-from resilient.core.state.objects.marks import MAX_COMPARED, glance_at
+from resilient.core.state.objects.marks import fingerprints
 from resilient.core.state.objects.optimizer_values import plain_parts
 from resilient.core.state.objects.plain import Fields
 from resilient.core.state.objects.protectable import Protectable, Replicated
@@ -44,6 +44,7 @@ from resilient.core.state.objects.values import is_generator
 from resilient.core.state.objects.walk import (
     CODE,
     CONTAINERS,
+    MAX_OPENED,
     Fate,
     Ruling,
     attributes_of,
@@ -160,7 +161,7 @@ class Recorder:
         """Return the states of the global generators, and of those in the protected objects."""
         objects = self._objects.values()
         parts = [*objects, *(part for value in objects for part in attributes_of(value).values())]
-        return self._generators.read(), [glance_at(part) for part in parts if is_generator(part)]
+        return self._generators.read(), fingerprints(list(filter(is_generator, parts)))
 
     def _draws_random_numbers(self, loader: DataLoader) -> bool:
         if is_stream(loader.dataset):
@@ -331,7 +332,7 @@ def _parts(
 
 def _keyed(value: Any) -> dict[Any, Any]:
     """Return the parts of an object, unless it is data."""
-    is_data = len(elements_of(value)) > MAX_COMPARED
+    is_data = len(elements_of(value)) > MAX_OPENED
     return {} if is_data else dict(parts_in(value, is_complete=True))
 
 
@@ -347,7 +348,7 @@ def _hidden(path: str, value: Any, seen: set[int], depth: int = 0) -> Iterator[t
     elif value is None or isinstance(value, (int, float, str, numpy.ndarray, numpy.generic)):
         yield from _parts(path, value)
     elif is_generator(value):
-        yield path, repr(glance_at(value))
+        yield path, repr(fingerprints([value]))
     elif depth < _MAX_DEPTH and not isinstance(value, (*_WITHOUT_STATE, Fields, Replicated, Shard)):
         for key, part in _all_parts(value, is_given=not depth).items():
             if id(part) not in seen:

@@ -2,37 +2,19 @@
 
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
-from resilient.core.state.manifest import Mesh
+from resilient.ext.script_checks.new_code import NewCode
 from resilient.ext.script_checks.reads import OtherReads
 from resilient.ext.script_checks.script import ScriptChecks
-from resilient.ext.script_checks.state import RestoreChecks
-from resilient.ext.script_checks.worker import ScriptChecksWorker
 
 
 class CheckedCall(CallExtension):
-    """The checks of the script, of its loaders and of its global variables.
-
-    Attributes:
-        global_variables: None in a rehearsal, and without an agent.
-    """
+    """The checks of the script and of its loaders."""
 
     def __init__(self, call: TrainCall) -> None:
         self._call = call
-        of_worker = call.context.extensions.get(ScriptChecksWorker)
-        self.global_variables = None if of_worker is None else of_worker.global_variables
+        self._new_code: NewCode | None = None
         self._checks: ScriptChecks | None = None
         self._other_reads: OtherReads | None = None
-
-    def leave_out(self, *objects: object) -> None:
-        if self.global_variables is not None:
-            self.global_variables.left_out += objects
-
-    def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
-        """Let a recovery compare the global variables, except for what the loaders look after."""
-        checks = self._call.context.protected.extensions[RestoreChecks]
-        checks.unrestored.variables = self.global_variables
-        for hooks in self._call.loaders.protected:
-            self.leave_out(*hooks.writes.watch.parts.values())
 
     def begin_training(self, objects: Objects) -> None:
         call = self._call
@@ -44,9 +26,18 @@ class CheckedCall(CallExtension):
 
     def before_loop(self, objects: Objects) -> None:
         call = self._call
+        self._new_code = NewCode(objects, call.context.protected.fields, call.handled_names)
         if call.steps.has_loaders:
             watched = call.epochs.new_loaders.watched
             self._other_reads = OtherReads(watched, call.steps, call.handled_names)
+
+    def begin_epoch(self, number: int) -> None:
+        if self._new_code is not None:
+            self._new_code.begin_epoch()
+
+    def after_read(self) -> None:
+        if self._new_code is not None and not self._call.context.protected.result.is_returning:
+            self._call.steps.leave_with(self._new_code.refusal())
 
     def extend_step(self, *, is_long: bool, ends_epoch: bool) -> None:
         steps, live = self._call.steps, self._call.context.protected.live
@@ -56,6 +47,8 @@ class CheckedCall(CallExtension):
             self._checks.note_untrained_batch()
 
     def between_steps(self) -> None:
+        if self._new_code is not None:
+            self._new_code.begin_step()
         if self._checks is not None:
             self._checks.look()
 
@@ -67,4 +60,4 @@ class CheckedCall(CallExtension):
             self._checks.close()
         if self._other_reads is not None:
             self._other_reads.close()
-        self._checks = self._other_reads = None
+        self._checks = self._other_reads = self._new_code = None

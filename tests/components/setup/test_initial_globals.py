@@ -21,10 +21,6 @@ from resilient.core.packages import LIBRARIES
 from resilient.core.setup import holders
 from resilient.core.setup.build import BuildCache
 from resilient.core.setup.initial_globals import InitialGlobals, restored_ids
-from resilient.core.state.objects.walk import Classifier
-from resilient.core.state.small_state.rank_state import RankState
-from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
-from resilient.ext.script_checks.unsaved.variables import GlobalVariables
 
 IMPORTS = """
 import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
@@ -384,60 +380,6 @@ def test_a_patch_of_torch_costs_a_process(start: Start, monkeypatch: pytest.Monk
     process = start("F = torch.nn.functional", "old = F.gelu; F.gelu = lambda x: 2 * old(x)")
     process.call()
     assert process.first.set_back() == "torch.nn.functional.gelu"
-
-
-IN_THE_LOOP = {  # the paths that are suspects
-    "count": SET_BACK["a helper's global"],
-    "draw.count": SET_BACK["a closure"],
-    "CFG.size": SET_BACK["a class as options"],
-    "a, b, c, d": SET_BACK["generators"],
-    "scale": ("scale = torch.ones(3)", "scale.data[1] = 2"),
-    "files": SET_BACK["shuffled data"],
-    "case_helper._count": USES["in the call"],
-    "teacher._parameters.weight": (
-        "teacher = torch.nn.Linear(2, 2)",
-        "teacher.weight.data.mul_(0.9)",
-    ),
-    "late": ("", "global late; late = 1"),
-    "": (
-        "from sys import path_importer_cache\n"
-        "from random import shuffle\nfrom numpy.random import rand\nkept = {'a': [1, 2]}\n"
-        "data = [numpy.ones(1 << 20)]\n@functools.cache\ndef size(): return 8",
-        "kept['a'].append(size() * rand()); shuffle(kept['a'])\n"
-        "path_importer_cache[os.path.dirname(__file__) + '/none'] = None",
-    ),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("path", IN_THE_LOOP)
-def test_what_the_loop_has_changed_is_suspected(
-    start: Start, tmp_path: Path, path: str, suspects: list[str]
-) -> None:
-    (tmp_path / "site-packages/case_helper.py").write_text(HELPER)
-    process = start(*IN_THE_LOOP[path])
-    importlib.import_module("case_helper")
-    values = watching(process)
-    process.call()
-    values.detach(is_interrupted=True)
-    assert ", ".join(suspects) == path
-
-
-def watching(process: Process) -> UnrestoredValues:
-    values = UnrestoredValues(RankState(print))
-    values.variables = GlobalVariables(process.script.main, {})
-    values.attach({"kept": vars(process.script).get("kept")}, [], {}, Classifier(), [])
-    values.commit(1)
-    return values
-
-
-def test_data_that_cannot_be_compared_is_suspected(
-    start: Start, monkeypatch: pytest.MonkeyPatch, suspects: list[str]
-) -> None:
-    monkeypatch.setattr("resilient.ext.script_checks.unsaved.unrestored.MAX_COST_GLOBAL", 1 << 16)
-    process = start("large, small = numpy.ones(1 << 14), numpy.ones(8)", "pass")
-    watching(process).detach(is_interrupted=True)
-    assert suspects == ["large"]
 
 
 def test_the_weights_of_a_protected_module_cost_no_process(start: Start) -> None:

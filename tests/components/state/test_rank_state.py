@@ -3,15 +3,13 @@
 import argparse
 import enum
 import logging
-import queue
 import random
 import select
 import socket
-import threading
 import tracemalloc
 from collections import Counter, defaultdict, deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial, reduce
 from pathlib import Path
@@ -22,7 +20,6 @@ import torch
 from torch import nn
 
 import resilient
-from resilient.core.checks import suspicions
 from resilient.core.protocol.model import LostRecords, ResumeKind, ResumePoint, StateCopy, Version
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.node_memory.loose import LooseImages
@@ -45,7 +42,6 @@ from resilient.core.state.small_state.record import (
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.state import resize_warning
-from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from tests.components.ranks import run_ranks
 from tests.components.state.writing import checkpoint_step
 from tests.support.waiting import wait_until
@@ -72,7 +68,6 @@ def attached(
     objects: dict, rank: int = 0, world_size: int = 2, notes: list | None = None, others=()
 ):
     state = RankState(print if notes is None else notes.append)
-    UnrestoredValues(state)
     state.attach(objects, others, rank, (world_size,))
     state.begin()
     return state
@@ -327,47 +322,6 @@ def test_a_saver_keeps_the_logger_and_the_threads_of_its_own_process():
     assert new.values == [new.log, "best.pt"] and new.saving is None and not new.log.handlers
 
 
-class Uploader(threading.Thread):
-    def __init__(self, meter: Meter) -> None:
-        super().__init__()
-        self.meter, self.folder, self.todo = meter, "out", queue.Queue()
-
-
-class Fabric:
-    """A stand-in. The contract tests of the frameworks try the real class."""
-
-    __module__ = "lightning.fabric.fabric"
-
-    def __init__(self, callback: Meter) -> None:
-        self._callbacks = [callback]
-
-
-@pytest.mark.parametrize("kind", [Meter, resilient.State])
-@pytest.mark.parametrize(("holder", "part"), [(Uploader, "meter"), (Fabric, "callbacks.0")])
-@pytest.mark.parametrize("is_protected", [False, True])
-def test_state_in_a_thread_or_in_fabric_is_suspected(kind, holder, part, is_protected, suspects):
-    saver, meter = kind(), Meter()
-    saver.helper = holder(meter)
-    state = attached({"saver": saver} | ({"meter": meter} if is_protected else {}))
-    if holder is Uploader:
-        saver.helper.todo.put("best.pt")
-        saver.helper.start()
-        saver.helper.join()
-    meter.total += 1
-    commit(state, 1)
-    state.fields.detach(resets=True)
-    assert suspects == ([] if is_protected else [f"saver.helper.{part}.total"])
-
-
-@pytest.mark.parametrize("has_state", [False, True])
-def test_state_in_a_thread_that_is_created_later_is_suspected(has_state, suspects):
-    state = attached({"saver": (saver := Meter())})
-    saver.helper = Uploader(Meter()) if has_state else threading.Timer(1, print)
-    commit(state, 1)
-    state.fields.detach(resets=True)
-    assert ("saver.helper.meter" in suspects) == bool(suspects) == has_state
-
-
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_a_patch_is_left_out_only_if_it_outlasts_a_step(is_committed):
     state, model, owner = Protected(), nn.Linear(1, 1), Meter()
@@ -564,14 +518,12 @@ def test_a_lost_record_is_not_lost_silently(has_derived_random):
         state.begin()
         return state
 
-    suspicions.clear()
     stats = resilient.State(count=0)
     old, new = begin(), begin()
     stats.count = 5
     new.restore(committed(old), new.records.find(Version(5)))
-    with nullcontext() if has_derived_random else pytest.raises(RecordsLost):
+    with pytest.raises(RecordsLost):
         new.settle(None)
-    assert list(suspicions.found) == ["stats"] * has_derived_random
 
 
 def count_copies(num_bytes: int) -> tuple[int, int]:
@@ -625,15 +577,14 @@ def test_another_number_of_ranks(monkeypatch, world_size):
     assert not new.errors
 
 
-def test_a_large_value_that_is_lost_before_the_next_comparison_is_suspected(monkeypatch):
+def test_a_large_value_that_is_lost_before_the_next_comparison_ends_the_job(monkeypatch):
     old, new = Ranks(monkeypatch, 2), Ranks(monkeypatch, 2)
     old.step(1)
     old.together(RankState.compare)
     old.stats[1].total = torch.zeros(1 << 19)
     snapshot = old.step(2)[0]
-    suspicions.clear()
-    new.restore(snapshot, [state.records.find(Version(2)) for state in old.states])
-    assert list(suspicions.found) == ["stats.total"] and not new.notes
+    with pytest.raises(ConfigError, match=r'"stats\.total" has differed'):
+        new.states[1].restore(snapshot, old.states[1].records.find(Version(2)))
 
 
 def test_a_value_that_begins_again_is_what_the_repeated_code_sets(monkeypatch):

@@ -82,6 +82,7 @@ def all_rows() -> dict[str, Row]:
         "token_scripts",
         "write_scripts",
         "habit_scripts",
+        "scope_scripts",
         "loader_scripts",
         "framework_scripts",
         "changing_scripts",

@@ -24,6 +24,13 @@ _TOOLS = (4, 3, 5, 2)
 """The ids of `sys.monitoring`. The first two are reserved for no other kind of tool."""
 
 
+def take_tool() -> int:
+    """Reserve an id of `sys.monitoring`, and return it."""
+    tool = next(tool for tool in _TOOLS if monitoring.get_tool(tool) is None)
+    monitoring.use_tool_id(tool, "resilient")
+    return tool
+
+
 class LoopBody:
     """The place of the script in the body of its loop. Steps are counted as `job.step` does."""
 
@@ -33,6 +40,11 @@ class LoopBody:
         self._known: tuple[CallSite, bool] = (), False  # the newest result of `goes_on_after`
         self._tool: int | None = None
         self._watched: tuple[CallSite, CodeType] | None = None
+
+    def depth(self) -> int:
+        """Return the number of the running frames that lie outside of the train function."""
+        site = site_of(sys._getframe())
+        return len(site) - len(within(site, self._origin)) + 1
 
     def goes_on_after(self, site: CallSite) -> bool:
         """Return whether more code follows a call in the training loop."""
@@ -88,8 +100,7 @@ class LoopBody:
             return None
 
         if self._tool is None:
-            self._tool = next(tool for tool in _TOOLS if monitoring.get_tool(tool) is None)
-            monitoring.use_tool_id(self._tool, "resilient")
+            self._tool = take_tool()
         events = monitoring.events
         monitoring.register_callback(self._tool, events.LINE, at_line)
         monitoring.register_callback(self._tool, events.PY_RETURN, at_end)

@@ -53,6 +53,11 @@ def outermost_loop(site: CallSite) -> tuple[CodeType, range] | None:
     return loops[-1] if loops else None
 
 
+def loop_around(code: CodeType, offset: int) -> range:
+    """Return the lines of the outermost loop around an instruction, which may be none."""
+    return _rest_of(code, offset).loop_lines
+
+
 def has_code_after(site: CallSite) -> bool:
     """Return whether a further line may run after a call, before a loop around it begins again.
     This may be an outer loop, as with an evaluation after the steps of each epoch."""

@@ -3,15 +3,9 @@
 An attribute that has changed since `job.protect` is copied at each checkpoint. All other attributes
 stay as the train function has set them. They may depend on the rank, or be too large to copy.
 
-**Each attribute that changes is restored, or is suspected.** walk.py says
-which parts count, and a `Mark` shows each change of them. Three cases lead to a suspicion:
-
-* The value cannot be copied, because it is a function or a new module, for example. Or it belongs
-  to a module, and each checkpoint would take too long for it. The record then lists the attribute.
-* The change was found late. A step must stay cheap, so it compares only `STEP_COST` of each
-  protected object exactly. At the rest it only glances. `compare_exactly` reads the rest when the
-  ranks compare their values, at a checkpoint, and at a fault.
-* The value is too large for a mark, or the process has died before it could compare it.
+walk.py says which parts count, and a `Mark` shows each change of them. A value of the setup that
+cannot be copied, such as a configuration with cycles, is left to scope.py, which restores its parts
+in place. A new value that cannot be copied is *left out*, and the record lists its attribute.
 """
 
 import functools
@@ -36,7 +30,7 @@ from resilient.core.imports import is_of_framework, is_script_module
 from resilient.core.state.encoding import decode, pack
 from resilient.core.state.fingerprint import hash_of
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
-from resilient.core.state.objects.marks import GLANCE_COST, Mark, glance_at, is_same
+from resilient.core.state.objects.marks import Mark, is_same
 from resilient.core.state.objects.plain import (
     MAX_SMALL_BYTES,
     Declared,
@@ -51,6 +45,7 @@ from resilient.core.state.objects.values import (
     charged_size,
     dump,
     is_generator,
+    is_large_result,
     is_plain_object,
     load,
     num_bytes_in,
@@ -92,16 +87,12 @@ from resilient.core.torch_private.tensors import (
 )
 from resilient.errors import ConfigError
 
-STEP_COST, STEP_BYTES = 5 << 20, 5 << 18
-"""The cost of the marks that each step compares in one protected object, and the bytes that it
-reads of their arrays; see `marks.MAX_COST`. The bytes suffice for any array of the small state."""
-
 MAX_FIRST_COST = 1 << 24
 """The cost of the largest value whose first content is kept, so that a change can be undone."""
 
-_LARGE = "it is large, and has not changed"
 _UNCOPYABLE = "a new process could not create its value"
 _TOO_MUCH = f"the changed attributes of a module may have only {MAX_SMALL_BYTES >> 20} MiB"
+_IN_GRAPH = "it is a large result of the forward pass, whose graph cannot be restored"
 _DESCRIBES = "it may describe another attribute or a hook that is not restored"
 
 _LEFT_OUT = "(left out)"  # the field that lists the attributes which have changed, but are missing
@@ -109,7 +100,6 @@ _DELETED = "<resilient.deleted>"  # stands for the value of an attribute that do
 
 MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
 
-_WITH_CACHES = (*MODELS, "diffusers", "sentence_transformers", "timm")
 _OF_TORCH = ("_dynamo", "_fsdp", "_ddp", "_is_", "_has_", "_local_tensor", "_spec")
 """The beginnings of the attributes that torch and the frameworks give to a parameter."""
 
@@ -129,6 +119,7 @@ class Surroundings:
         converter: the one that will encode the fields.
         has_new_hooks: returns whether the script has added hooks to its modules since `protect`.
         has_shards: a framework keeps its own things in the attributes of the parameters.
+        has_mesh: no large value can be kept outside of the parameters and the buffers.
     """
 
     classifier: Classifier = field(default_factory=Classifier)
@@ -136,20 +127,16 @@ class Surroundings:
     aliases: Aliases = NO_ALIASES
     has_new_hooks: Callable[[], bool] = lambda: False
     has_shards: bool = False
+    has_mesh: bool = False
 
 
 @dataclass(eq=False)
 class _Mutable:
-    """An object that attributes have had since `job.protect`, and that can change in place.
-
-    Attributes:
-        glance: None: each step compares the mark.
-    """
+    """An object that attributes have had since `job.protect`, and that can change in place."""
 
     value: Any
     holders: list[_Key]
     mark: Mark
-    glance: Any = None
 
 
 class AttributeWatch:
@@ -162,14 +149,15 @@ class AttributeWatch:
     def __init__(self, owners: Mapping[str, Any]) -> None:
         self.owners = dict(owners)
         self._name, self._classifier = "", Classifier()
-        # Only the dictionaries of `vars` stay current, so each step calls any other function again.
+        # Only the dictionaries of `vars` stay current, so each read calls any other function again.
         self._read: Callable[[Any], dict[str, Any]] = vars
         self._ignored: dict[str, frozenset[str]] = {}  # the names that others look after, by owner
         self._first: dict[_Key, Any] = {}
         self._changed: set[_Key] = set()
         self._watched: list[_Mutable] = []
         self._mutated: list[_Mutable] = []  # those that have changed, and have several holders
-        self._unread: dict[int, tuple[str, Any]] = {}
+        self._code: dict[int, tuple[str, Any]] = {}
+        self.uncopied: dict[str, Any] = {}  # the first values that cannot be copied, by path
 
     def _begin_watch(self) -> None:
         """Take the current values as the first ones."""
@@ -177,10 +165,10 @@ class AttributeWatch:
         self._watch(self._first)
         self._list_attributes()
 
-    def surroundings(self) -> list[tuple[str, Any]]:
-        """Return the classes of the owners, and `Mark.unread` of their first values."""
+    def code(self) -> list[tuple[str, Any]]:
+        """Return the classes of the owners, and `Mark.code` of their first values."""
         kinds = dict.fromkeys(map(type, self.owners.values()))
-        return [*self._unread.values(), *(("", kind) for kind in kinds)]
+        return [*self._code.values(), *(("", kind) for kind in kinds)]
 
     def _find_all(self) -> dict[_Key, Any]:
         return {
@@ -198,26 +186,14 @@ class AttributeWatch:
                 holders.setdefault(id(value), []).append(key)
         for keys in holders.values():
             mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]))
-            self._unread |= mark.unread
+            self._code |= mark.code
             if mark.cost:
                 self._watched.append(_Mutable(values[keys[0]], keys, mark))
-        cost = num_bytes = 0
-        costly = [watched for watched in self._watched if watched.mark.cost >= GLANCE_COST]
-        for watched in sorted(costly, key=attrgetter("mark.cost")):
-            if _fits_in_step(cost + watched.mark.cost, num_bytes + watched.mark.num_bytes):
-                cost, num_bytes = cost + watched.mark.cost, num_bytes + watched.mark.num_bytes
-            elif watched.glance is None:
-                watched.glance = self._glance_at(watched)
         self._join_marks()
 
     def _join_marks(self) -> None:
         """Prepare one comparison for the many small containers that a large model may have."""
-        exact = [watched for watched in self._watched if watched.glance is None]
-        self._joint = Mark.of_all(watched.mark for watched in exact)
-        self._apart = [w for w in self._watched if w.glance is not None or w.mark.has_arrays]
-
-    def _glance_at(self, watched: _Mutable) -> Any:
-        return glance_at(watched.value, lambda part: self._classifier.classify(part) == COPIED)
+        self._joint = Mark.of_all(watched.mark for watched in self._watched)
 
     def path_of(self, key: _Key) -> str:
         return ".".join(filter(None, (self._name, *key)))
@@ -227,7 +203,7 @@ class AttributeWatch:
     def _list_attributes(self) -> None:
         """Find the new attributes, and prepare the comparison of those that have not changed."""
         self._changed.update(self._find_all().keys() - self._first.keys())
-        self._dicts = {path: _as_dict(self._read(owner)) for path, owner in self.owners.items()}
+        self._dicts = {path: as_dict(self._read(owner)) for path, owner in self.owners.items()}
         self._num_attributes = sum(map(len, self._dicts.values()))
         self._keys = [key for key in self._first if key[0] in self._dicts]
         self._owners_of_keys = [self._dicts[path] for path, _ in self._keys]
@@ -248,15 +224,10 @@ class AttributeWatch:
                     self._changed.add(key)
                     if value is _DELETED:  # a new attribute may have kept their number the same
                         self._list_attributes()
-        if self._joint.has_changed() or any(map(self._has_changed, self._apart)):
-            self._take_mutated(list(filter(self._has_changed, self._watched)))
+        if self._joint.has_changed():
+            self._take_mutated([watched for watched in self._watched if watched.mark.has_changed()])
         for watched in self._mutated:
             self._changed.update(self._holders_of(watched)[:1])
-
-    def _has_changed(self, watched: _Mutable) -> bool:
-        if watched.glance is None:
-            return watched.mark.has_changed()
-        return bool(watched.glance != self._glance_at(watched))
 
     def _holders_of(self, watched: _Mutable) -> list[_Key]:
         """Return the attributes that still have an object. One of them is enough to restore it."""
@@ -273,18 +244,6 @@ class AttributeWatch:
     def _value_of(self, key: _Key) -> Any:
         return self._dicts.get(key[0], {}).get(key[1], _DELETED)
 
-    def compare_exactly(self) -> list[str]:
-        """Compare exactly what the steps only glance at. Return the paths that only this finds."""
-        self._list_attributes()
-        self._find_changes()
-        found = [watched for watched in self._glanced_at() if watched.mark.has_changed()]
-        keys = {self._holders_of(watched)[0] for watched in found} - self._changed
-        self._take_mutated(found)
-        return list(map(self.path_of, keys))
-
-    def _glanced_at(self) -> list[_Mutable]:
-        return [w for w in self._apart if w.glance is not None and self._holders_of(w)]
-
     def _has_returned(self, key: _Key) -> bool:
         value = self._value_of(key)
         return is_constant(value) and is_same(self._first.get(key, _DELETED), value)
@@ -294,7 +253,7 @@ class Attributes(AttributeWatch, Fields):
     """The attributes of some objects that have changed since they were protected.
 
     An adapter protects the callbacks and the trainer of a script with this class. Each attribute is
-    one field. If it cannot be restored, a recovery repeats steps to see whether it matters.
+    one field.
 
     Args:
         owners: the objects, by names that are the same in each call of the train function.
@@ -320,11 +279,10 @@ class Attributes(AttributeWatch, Fields):
         self._left_out: dict[_Key, str] = {}  # with the reason
         self._missing: list[_Key] = []  # those that the last restored fields have left out
         self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
-        self._made_early: set[_Key] = set()  # those of them that the next call may lack
         self.has_committed = False
-        self.replaced: set[str] = set()  # the paths of the owners that have got another class
+        self.replaced: dict[str, Any] = {}  # the owners that have got another class, by path
         self._sizes: dict[_Key, int] = {}  # of the values of the current read that have a limit
-        self._tensors: dict[str, Tensor] = {}  # all that a step has compared, by path
+        self._tensors: dict[str, Tensor] = {}  # all that were compared, by path
 
     # ------------------------------------------------------------ at `job.protect`
 
@@ -344,12 +302,20 @@ class Attributes(AttributeWatch, Fields):
                 surroundings.converter.packages.add(kind.__module__.partition(".")[0])
         self._begin_watch()
         self._converter.set_anchor("first", ((self.path_of(k), v) for k, v in self._mutable()))
-        for watched in self._watched:
-            path = self.path_of(watched.holders[0])
-            if watched.mark.cost <= MAX_FIRST_COST and not watched.mark.has_native:
-                with suppress(ConfigError):
+        self._watched = list(filter(self._keep_first_content, self._watched))
+        self._join_marks()
+
+    def _keep_first_content(self, watched: _Mutable) -> bool:
+        """Copy a first value unless it is large. Return False if it is left to scope.py."""
+        path = self.path_of(watched.holders[0])
+        if not watched.mark.has_native:
+            with suppress(ConfigError):
+                if watched.mark.cost <= MAX_FIRST_COST:
                     plain = self._converter.to_plain(watched.value, path)
                     self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
+                return True
+        self.uncopied[path] = watched.value
+        return False
 
     def _find_options(self) -> dict[str, Any]:
         """Return the namespaces and the dataclasses in the attributes, by path.
@@ -452,8 +418,8 @@ class Attributes(AttributeWatch, Fields):
                 del values[key]
         incomplete.update(
             key[0]
-            for key in self._left_out
-            if self._value_of(key) is not self._first.get(key, _DELETED)
+            for key, reason in self._left_out.items()
+            if reason != _IN_GRAPH and self._value_of(key) is not self._first.get(key, _DELETED)
         )
         for key in self._flags_in(values, incomplete):
             self._leave_out(key, _DESCRIBES)
@@ -463,17 +429,16 @@ class Attributes(AttributeWatch, Fields):
     def _is_no_state(self, key: _Key, value: Any) -> bool:
         """Return whether each call of the train function makes this value by itself.
 
-        This also holds for a function or a protected object that is filled in before the first
-        checkpoint, as by `self.model = model` at the beginning of the training.
+        This also holds for a function without a name, or a protected object, that is filled in
+        before the first checkpoint, as by `self.model = model` at the beginning of the training.
         """
         ruling = self._classifier.classify(value)
         if (ruling.fate is not Fate.REFERENCE and ruling != IS_CODE) or isinstance(value, Tensor):
             return ruling.fate is Fate.PROCESS
+        if ruling == IS_CODE and not self._obstacle(key, value):
+            return False
         if not self.has_committed and self._first.get(key) is None:
             self._of_set_up[key] = value
-            # A framework calls the hooks for the beginning of a training again after a fault.
-            if ruling == IS_CODE or isinstance(self.owners[key[0]], nn.Module):
-                self._made_early.add(key)
         return key in self._of_set_up and is_same(self._of_set_up[key], value)
 
     def _obstacle(self, key: _Key, value: Any) -> str:
@@ -486,6 +451,8 @@ class Attributes(AttributeWatch, Fields):
 
         try:
             plain = self._surroundings.converter.to_plain(value, self._field_path_of(key))
+            if isinstance(self.owners[key[0]], nn.Module) and is_large_result(plain):
+                return _IN_GRAPH
             if self._has_limit(key, value):
                 self._sizes[key] = charged_size(plain)
                 if self._sizes[key] > MAX_SMALL_BYTES:
@@ -516,13 +483,18 @@ class Attributes(AttributeWatch, Fields):
         """Return the attributes that may say that something exists which a new process lacks.
 
         Examples are `_is_ready` beside a new writer, and `cached_length` beside a large table. With
-        such a flag restored, the script would not create the other thing again. The name is only a
-        guess, so each attribute that it leaves out is suspected.
+        such a flag restored, the script would not create the other thing again. A number can only
+        describe a table, and otherwise counts something.
 
         Args:
             incomplete: the owners in which an attribute has got a value that is not restored.
         """
-        flags = [key for key, value in values.items() if self._is_flag(key[1], value)]
+        with_table = {key[0] for key, reason in self._left_out.items() if reason == _TOO_MUCH}
+        flags = [
+            key
+            for key, value in values.items()
+            if self._is_flag(key[1], value) and (key[0] in with_table or not _is_number(value))
+        ]
         booleans = {key for key in flags if type(values[key]) is bool}
         has_hooks = bool(booleans) and self._surroundings.has_new_hooks()
         return [key for key in flags if key[0] in incomplete or (has_hooks and key in booleans)]
@@ -533,19 +505,17 @@ class Attributes(AttributeWatch, Fields):
     def _leave_out(self, key: _Key, reason: str) -> None:
         self._left_out[key] = reason
 
-    def _is_of_library(self, key: _Key) -> bool:
-        """Return whether an attribute is private to a library's class, and so usually a cache."""
-        bases = [base for base in type(self.owners[key[0]]).__mro__ if not is_of_platform(base)]
-        is_stock = bool(bases) and all(belongs_to(base, _WITH_CACHES) for base in bases)
-        return is_stock and key[1].startswith("_")
-
-    def _knows_its_state(self, key: _Key) -> bool:
-        """Return whether the class of an owner says by itself what its state is."""
-        return any(
-            not vars(base).keys().isdisjoint(("state_dict", "get_extra_state"))
-            for base in type(self.owners[key[0]]).__mro__
-            if not is_of_platform(base) and not belongs_to(base, (*self._frameworks, *MODELS))
-        )
+    def new_code(self) -> dict[str, Any]:
+        """Return the functions and modules that the script has assigned since `job.protect`, and
+        that no checkpoint has, by path."""
+        keys = (*self._left_out, *self._of_set_up)
+        now = {key: self._value_of(key) for key in keys}
+        return self.replaced | {
+            self.path_of(key): value
+            for key, value in now.items()
+            if not is_same(self._first.get(key), value) and not self._is_as_absent(key, value)
+            if self._classifier.classify(value) in (IS_CODE, UNPROTECTED)
+        }
 
     # ------------------------------------------------------------ for `ProtectedFields`
 
@@ -556,7 +526,7 @@ class Attributes(AttributeWatch, Fields):
 
     def read(self) -> dict[str, Any]:
         fields = self._fields_of(self._restored_values())
-        missing = sorted(filterfalse(self._has_returned, {*self._left_out, *self._made_early}))
+        missing = sorted(filterfalse(self._has_returned, self._left_out))
         return fields | {_LEFT_OUT: missing} if missing else fields
 
     def write(self, values: dict[str, Any]) -> None:
@@ -598,44 +568,21 @@ class Attributes(AttributeWatch, Fields):
         pairs = zip(keys, fields.values(), strict=True)
         return {(path or first, name): value for (path, name), value in pairs}
 
-    def lost(self) -> list[str]:
-        """Return the changed paths that the restored fields lack, unless their class has loaded
-        them, or they are the caches of a library."""
-        keys = [key for key in self._missing if key[0] in self.owners]
-        if any(map(self._knows_its_state, keys)):
-            self.compare_exactly()
-        loaded = filter(self._knows_its_state, self._changed.intersection(keys))
-        lost = filterfalse(self._is_of_library, set(keys).difference(loaded))
-        return list(map(self.path_of, lost))
-
-    def uncompared(self, *, was_compared: bool) -> list[str]:
-        """Return the paths of the large attributes whose changes the last checkpoint may lack.
-
-        Args:
-            was_compared: `compare_exactly` has run has run since, in the process that has taken it.
-        """
-        large = [w for w in self._glanced_at() if w.mark.is_too_large or not was_compared]
-        keys = filterfalse(self._is_of_library, (watched.holders[0] for watched in large))
-        return list(map(self.path_of, filterfalse(self._knows_its_state, keys)))
-
     def fates(self) -> Iterator[tuple[str, Ruling]]:
         """Yield the ruling of each attribute, and of each part that is not copied with it."""
         restored = self._restored_values()
-        watched = {key: watched for watched in self._watched for key in watched.holders}
         for key, value in self._find_all().items():
             path = self.path_of(key)
             if key in self._left_out:
                 yield path, Ruling(Fate.LEFT_OUT, self._left_out[key])
             elif key in restored:
                 yield path, Ruling(Fate.COPIED, "it has changed")
-            elif key in watched and watched[key].glance is not None:
-                yield path, Ruling(Fate.LEFT_OUT, _LARGE)
             elif not isinstance(self.owners[key[0]], type):  # a class has mostly methods
                 for place, _, ruling in walk(path, value, self._classifier.classify):
                     if ruling != COPIED:
                         yield place, ruling
                     elif place == path:
-                        yield path, Ruling(Fate.COPIED, "each step looks for a change")
+                        yield path, Ruling(Fate.COPIED, "each checkpoint looks for a change")
 
 
 class PlainObject(Attributes):
@@ -699,9 +646,8 @@ class ModuleAttributes(Attributes):
     module around them count, too.
 
     All attributes with the same name are one field, with the values by submodule. So a field is the
-    same for all stages of a pipeline. Attributes are never large fields, because a module that
-    keeps its last activations must not turn the state of each rank into a shard. So the changed
-    attributes have a limit, which also ends the copies of a list that grows in each step.
+    same for all stages of a pipeline. The changed attributes of a library's modules, which are
+    usually caches, have a limit. So have all attributes on a mesh, which cannot keep large fields.
 
     Args:
         taken: the ids of modules whose attributes another object keeps.
@@ -732,7 +678,7 @@ class ModuleAttributes(Attributes):
     def _follow_owners(self) -> None:
         parts = submodules(self._module)
         kinds = (base for kind in dict.fromkeys(map(type, parts.values())) for base in kind.__mro__)
-        further: dict[str, Any] = {f"({k.__name__})": k for k in kinds if _is_class_of_script(k)}
+        further: dict[str, Any] = {f"({k.__name__})": k for k in kinds if is_class_of_script(k)}
         further |= wrappers_in(parts)
         if not self._surroundings.has_shards:  # a tied parameter has one path
             further |= dict(
@@ -782,7 +728,7 @@ class ModuleAttributes(Attributes):
         if self.has_committed:
             for path in new - self._further.keys():
                 if type(before.get(path)) is not type(self.owners[path]):
-                    self.replaced.add(self.path_of((path, "")))
+                    self.replaced[self.path_of((path, ""))] = self.owners[path]
         # Only a constant can be compared with that of the submodule which was there before.
         now = {key: value for key, value in self._find_all().items() if key[0] in new}
         for key in [key for key in self._first if key[0] in new and key not in now]:
@@ -803,7 +749,8 @@ class ModuleAttributes(Attributes):
         return values
 
     def _has_limit(self, key: _Key, value: Any) -> bool:
-        return True
+        is_own = any(map(is_class_of_script, type(self.owners[key[0]]).__mro__))
+        return self._surroundings.has_mesh or self._surroundings.has_shards or not is_own
 
     def _is_uncopyable(self, tensor: Tensor) -> bool:
         return is_dtensor(tensor) or super()._is_uncopyable(tensor)
@@ -858,11 +805,11 @@ def _no_settings_in(owner: Any, assigned: frozenset[str]) -> frozenset[str]:
     return assigned.difference(getattr(type(owner), "__dataclass_fields__", ())) | others
 
 
-def _fits_in_step(cost: int, num_bytes: int) -> bool:
-    return cost <= STEP_COST and num_bytes <= STEP_BYTES
+def _is_number(value: Any) -> bool:
+    return type(value) in (int, float) or isinstance(value, (Tensor, numpy.number))
 
 
-def _as_dict(variables: Any) -> dict[str, Any]:
+def as_dict(variables: Any) -> dict[str, Any]:
     """Return the dictionary behind a result of `vars`, which is a mere view for a class."""
     found: dict[str, Any] = variables
     return gc.get_referents(found)[0] if type(variables) is MappingProxyType else found
@@ -889,7 +836,8 @@ def _is_bookkeeping(owner: Any, name: str) -> bool:
     return name.startswith("__" if isinstance(owner, type) else _OF_TORCH)
 
 
-def _is_class_of_script(kind: type) -> bool:
+def is_class_of_script(kind: type) -> bool:
+    """Return whether a class belongs to the script, and not to a library."""
     is_foreign = is_of_platform(kind) or is_of_runtime(kind) or is_of_framework(kind.__module__)
     return not is_foreign and is_script_module(kind.__module__)
 

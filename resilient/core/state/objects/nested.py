@@ -13,7 +13,6 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from resilient.core.state.objects.marks import MAX_COMPARED
 from resilient.core.state.objects.plain import has_state_dict
 from resilient.core.state.objects.protectable import Protectable, Replicated
 from resilient.core.state.objects.shard import shards_in
@@ -22,6 +21,7 @@ from resilient.core.state.objects.walk import (
     CONTAINERS,
     COPIED,
     FRAMEWORKS,
+    MAX_OPENED,
     PROTECTED,
     Ruling,
     attributes_of,
@@ -128,7 +128,7 @@ def _inside(name: str, value: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
             return PROTECTED
         # A large container is data. If a module in it changes, its mark shows this.
         base = next((base for base in CONTAINERS if issubclass(kind, base)), None)
-        is_open = is_plain_object(part) if base is None else base.__len__(part) <= MAX_COMPARED
+        is_open = is_plain_object(part) if base is None else base.__len__(part) <= MAX_OPENED
         return COPIED if is_open and base not in (set, frozenset) else PROTECTED
 
     for path, part, _ in walk(name, value, classify):

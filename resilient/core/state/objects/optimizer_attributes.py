@@ -7,12 +7,12 @@ be the number of the rank, so it stays as the set-up has made it.
 
 The objects that the set-up has made are *anchors*; see values.py. A saved value refers to an anchor
 by its path, and a restore writes into it. So other names for it stay valid, and so do its views.
-What cannot be saved is *left out*, and is suspected if it changes.
+What cannot be saved is *left out*. scope.py restores its parts, if the set-up has made it.
 """
 
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from operator import setitem
@@ -26,7 +26,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.core.builtin_types import DICTS, FROZEN
-from resilient.core.checks.suspicions import suspect
 from resilient.core.state.encoding import Node, Put, check_tensor, encode, pack
 from resilient.core.state.objects.optimizer_values import (
     TAG,
@@ -75,7 +74,6 @@ from resilient.errors import ConfigError
 MAX_PARTS = 100_000
 """An object with more parts is data, and no helper of the optimizer."""
 
-_ADVICE = "If this is state, keep it in numbers and tensors, or pass it to job.protect() itself"
 _HANDLES = (logging.Logger, torch.Stream, dist.ProcessGroup, dist.DeviceMesh)
 _DELETED = (TAG, "deleted")
 _WHOLE = ""  # the only key of an anchor that has no keys of its own, such as a list
@@ -233,7 +231,6 @@ class OptimizerAttributes:
         self.anchors: dict[str, Any] = {}
         self.paths: dict[int, str] = {}
         self.filled: set[int] = set()
-        self._suspected: set[str] = set()
         self.left_out: dict[str, Any] = {}
         # A restored value stays saved, because a new process may begin with another one.
         self._restored: set[tuple[int, Any]] = set()
@@ -318,8 +315,6 @@ class OptimizerAttributes:
         """
         reader = self._walk(_AttributeReader(self, known, bases))
         items, put = reader.tensors | self._changes(reader), keep(reader.places)
-        for paths in reader.failed.values():
-            self._suspect(paths.values(), "it has more than numbers and tensors")
         # An anchor that the optimizer has dropped would keep its tensors alive.
         if dropped := self.paths.keys() - reader.reached:
             self._forget(dropped)
@@ -330,11 +325,6 @@ class OptimizerAttributes:
         self.anchors = {path: value for path, value in self.anchors.items() if id(value) not in ids}
         self.paths = {key: path for key, path in self.paths.items() if key not in ids}
         self.filled -= ids
-
-    def _suspect(self, paths: Iterable[str], why: str) -> None:
-        for path in sorted(set(paths) - self._suspected):
-            self._suspected.add(path)
-            suspect(path, why, _ADVICE)
 
     def write(
         self, saved: Mapping[str, Node], known: KnownNames, get: GetTensor, values: Tensors
@@ -354,9 +344,9 @@ class OptimizerAttributes:
         builder, items = _AttributeBuilder(self, known, get_new), {}
         for path, node in saved.items():
             item = _Item(*unpacked(node))
-            if item.anchor not in self.anchors:
-                self._suspect_other(path)
-            elif isinstance(anchor := builder.anchor_at(item.anchor), Tensor):
+            if item.anchor not in self.anchors:  # the set-up makes it otherwise than before
+                continue
+            if isinstance(anchor := builder.anchor_at(item.anchor), Tensor):
                 self._write_tensor(anchor, item, values, builder)
             else:
                 items[id(anchor), item.key] = path, item
@@ -366,11 +356,9 @@ class OptimizerAttributes:
             anchor = id(self.anchors[item.anchor])
             first, _ = self._first.get(anchor, {}).get(item.key, (_DELETED, b""))
             items.setdefault((anchor, item.key), (path, item._replace(value=first)))
-        for path, (own, key, value) in items.values():
-            try:
+        for _, (own, key, value) in items.values():
+            with suppress(_NoAnchor):
                 _write_item(self.anchors[own], builder.build(key), builder.build(value))
-            except _NoAnchor:
-                self._suspect_other(path)
         return builder
 
     def _write_tensor(
@@ -378,18 +366,14 @@ class OptimizerAttributes:
     ) -> None:
         tensor, key = plain_parts(anchor, "").get(item.key), item.value.key
         if tensor is None:
-            return self._suspect_other(key)
+            return
         if key in values and local_tensor(values[key]) is not local_tensor(tensor):
             target, source = local_of(tensor), local_of(values[key])
             if (target.shape, target.dtype) != (source.shape, source.dtype):
-                return self._suspect_other(key)
+                return
             if 0 not in target.stride() or not same_bits(target, source):  # it may be expanded
                 target.copy_(source)
         builder.tensors[key] = tensor
-        return None
-
-    def _suspect_other(self, path: str) -> None:
-        self._suspect([path], "the setup makes it otherwise than before")
 
 
 def _bytes_of(plain: Any) -> bytes:

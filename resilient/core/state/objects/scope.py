@@ -1,19 +1,595 @@
-"""Knows which objects a recovery restores in place."""
+"""Restores the objects that a loop changes, although the script has not protected them.
 
-from collections.abc import Iterable
+**Whatever exists when the loop begins, and the loop can reach, is state.** reach.py finds these
+objects. `Scope` keeps a shallow copy of each, and a checkpoint has the differences from these
+copies. A recovery runs the setup again, finds the same objects at the same paths, and writes the
+differences into them. So each object keeps its identity, and no frame is written to.
+
+Each changed variable or attribute is one field, and so is the content of each changed container.
+The tensors in one container or module share a field. What has changed once stays in all later
+checkpoints, without further comparisons.
+
+A new value that a new process could not create is *left out*, and is never overwritten. It is a
+handle, code or an object of a library, and the first repeated step shows whether it matters. Any
+other value that cannot be copied is refused.
+"""
+
+from collections import OrderedDict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from copy import copy
+from itertools import islice
 from typing import Any
 
-from resilient.core.state.objects.marks import ids_in
+import numpy
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
-_ids: set[int] = set()
+from resilient.core.state.encoding import pack
+from resilient.core.state.objects.aliases import Aliases
+from resilient.core.state.objects.attributes import is_class_of_script
+from resilient.core.state.objects.marks import (
+    MAX_BYTES,
+    MAX_ITEMS,
+    Mark,
+    are_same,
+    fingerprints,
+    is_array,
+    is_same,
+    without_repeats,
+)
+from resilient.core.state.objects.plain import MAX_SMALL_BYTES
+from resilient.core.state.objects.reach import MAIN, Node, Reach, Roots
+from resilient.core.state.objects.values import (
+    Converter,
+    charged_size,
+    is_generator,
+    is_large_result,
+    is_plain_object,
+    read_generator,
+    write_generator,
+)
+from resilient.core.state.objects.walk import (
+    ATOMS,
+    CONTAINERS,
+    MAX_OPENED,
+    UNPROTECTED,
+    Fate,
+    Ruling,
+    elements_of,
+    has_slots,
+    is_constant,
+    is_of_platform,
+    length_of,
+    variables_of,
+    walk,
+)
+from resilient.core.torch_private.tensors import is_dtensor
+from resilient.errors import ConfigError
+
+MAX_READ_BYTES = 128 << 20
+"""The bytes of all arrays and tensors that a checkpoint compares. Each gets an equal share."""
+
+MAX_FIRST_BYTES = 16 << 20
+"""The size of the small arrays whose first content is kept, so that a change can be undone."""
+
+MIN_RELEASED_BYTES = 1 << 20
+"""From this size on, a scope does not keep an object alive that the script has dropped."""
+
+# The last part of a field that is no variable.
+_ITEMS, _ARRAYS, _HANDLES = "[]", "(arrays)", "(handles)"
+_DELETED = "<resilient.deleted>"
+_UNKNOWN: Any = object()  # stands for a first value that was not kept
 
 
-def note_protected(objects: Iterable[Any]) -> None:
-    """Replace the restored objects by these and their parts."""
-    _ids.clear()
-    _ids.update(ids_in(list(objects)))
+class Scope:
+    """The objects that one loop can reach, and their content at its beginning.
+
+    Attributes:
+        converter: for the results of `read`, and the arguments of `write`.
+
+    Args:
+        name: that of the scope among the protected objects.
+        handled: the arguments of `job.mark_handled`. These objects are left alone.
+    """
+
+    def __init__(self, name: str, roots: Roots, aliases: Aliases, handled: Collection[str]) -> None:
+        self.reach = reach = Reach(roots)
+        self._name, self._aliases, self._handled = name, aliases, handled
+        self._classifier = roots.classifier
+        self.converter = converter = Converter(roots.classifier.is_foreign, aliases)
+        converter.learns = False
+        converter.name_of, converter.object_named = self._path_of, self._object_at
+        nodes = reach.nodes.values()
+        for node in nodes:
+            self._allow(node)
+        self._first_variables = {
+            one: _variables_of(one) for one in nodes if one.variables is not None
+        }
+        holders = (one for one in nodes if one.has_content and not is_array(one.value))
+        self._first_items = {node: _first_items_of(node.value) for node in holders}
+        self._arrays = [node for node in nodes if node.has_content and is_array(node.value)]
+        self._max_bytes = _equal_share([node.num_bytes for node in self._arrays], MAX_READ_BYTES)
+        self._fingerprints = dict(zip(self._arrays, self._read_arrays(), strict=True))
+        self._first_arrays = dict(_copies_of_small(self._arrays))
+        of_frames = (reach.nodes.get(id(value)) for _, value in roots.variables)
+        self._large_roots = {id(node.value) for node in of_frames if node and _is_large(node)}
+        self._names: dict[Node, dict[str, None]] = {}  # the variables that have changed
+        self._contents: dict[Node, None] = {}  # the objects whose content has changed
+        self._left_out: dict[str, str] = {}  # the fields of the newest `read`, with the reason
+        self._dropped: set[str] = set()  # the fields that are left out for good
+        self._may_release = False
+        self._mark_unchanged()
+
+    def _allow(self, node: Node) -> None:
+        """Let a checkpoint create further objects of the kinds that the setup has made."""
+        kind = node.value if issubclass(type(node.value), type) else type(node.value)
+        if is_class_of_script(kind):
+            self.converter.allow(kind)
+        elif node.variables is node.value and not is_of_platform(kind):
+            self.converter.packages.add(str(kind.__module__).partition(".")[0])
+
+    def _path_of(self, value: Any) -> str | None:
+        node = self.reach.nodes.get(id(value))
+        # Python shares equal tuples, so their identity says nothing.
+        is_named = node and not (node.is_declared or node.is_sample or type(value) is tuple)
+        return node.path if node and is_named else None
+
+    def _object_at(self, path: str) -> Any:
+        if (node := self.reach.find(path)) is None:
+            raise ConfigError(f"the setup has not created {shown(path)} again")
+        return node.value
+
+    def restores(self, value: Any) -> bool:
+        """Return whether a recovery restores the changes of an object, or of a cell."""
+        node = self.reach.nodes.get(id(value))
+        return node is not None and (node.variables is not None or node.has_content)
+
+    # ------------------------------------------------------------ finding the changes
+
+    def _mark_unchanged(self) -> None:
+        """Prepare one comparison for all holders that have not changed so far."""
+        self._unchanged = Mark.of_holders(
+            [
+                *(node.variables for node in self._first_variables if node not in self._names),
+                *(node.value for node in self._first_items if node not in self._contents),
+            ]
+        )
+
+    def _read_arrays(self) -> list[Any]:
+        return fingerprints([node.value for node in self._arrays], self._max_bytes)
+
+    def _find_changes(self, *, in_arrays: bool = True) -> None:
+        if has_changed := self._unchanged.has_changed():
+            for node, first in self._first_items.items():
+                if node not in self._contents and _has_other_items(node.value, first):
+                    self._contents[node], self._may_release = None, True
+        for node in list(self._first_variables if has_changed else self._names):
+            first, now = self._first_variables[node], _variables_of(node)
+            if not (are_same([*first], [*now]) and are_same([*first.values()], [*now.values()])):
+                names = self._names.setdefault(node, {})
+                for name in (*now, *first):
+                    values = first.get(name, _DELETED), now.get(name, _DELETED)
+                    if name not in names and not is_same(*values) and _is_watched(node, name):
+                        names[name], self._may_release = None, True
+        if has_changed:
+            self._mark_unchanged()
+        if in_arrays:
+            for node, now in zip(self._arrays, self._read_arrays(), strict=True):
+                if now is not None and now != self._fingerprints[node]:  # FSDP2 frees memory
+                    self._contents[node] = None
+            self._arrays = [node for node in self._arrays if node not in self._contents]
+
+    def _changes(self, *, in_arrays: bool = True) -> Iterator[tuple[str, Node, Any]]:
+        """Yield each field with its object and its value. That of an array is the array."""
+        self._find_changes(in_arrays=in_arrays)
+        found = (self.reach.find(path) for name in self._handled for path in _paths_for(name))
+        handled = [*self._handled, *(shown(node.path) for node in found if node)]
+
+        def counts(field: str) -> bool:
+            return field not in self._dropped and not is_within(shown(field), handled)
+
+        for node, names in self._names.items():
+            now = _variables_of(node)
+            for name in names:
+                if counts(field := f"{node.path}.{name}"):
+                    yield field, node, now.get(name, _DELETED)
+        for node in self._contents:
+            if counts(field := f"{node.path}.{_ITEMS}"):
+                yield field, node, node.value if is_array(node.value) else self._items_of(node)
+
+    def _items_of(self, node: Node) -> Any:
+        """Return the elements of a container. Of a dict, only the changed ones count, because the
+        others may be options that a later start sets otherwise."""
+        if not isinstance(node.value, dict):
+            return list(elements_of(node.value))
+        now, first = _dict_of(node.value), self._first_items[node]
+        if not isinstance(first, dict):
+            return {"keys": [*self._aliases.name_keys(now)], "values": [*now.values()]}
+        changed = {k: v for k, v in now.items() if not is_same(first.get(k, _UNKNOWN), v)}
+        found = {"keys": [*self._aliases.name_keys(changed)], "values": [*changed.values()]}
+        found["gone"] = [*self._aliases.name_keys({k: None for k in first if k not in now})]
+        if not are_same([*filter(now.__contains__, first | now)], [*now]):
+            found["order"] = [*self._aliases.name_keys(now)]
+        return found
+
+    @contextmanager
+    def ignoring_changes(self) -> Iterator[None]:
+        """Leave out what this block is the first to change. The flag that a signal handler sets
+        would else end each later start at once."""
+        before = {field for field, *_ in self._changes(in_arrays=False)}
+        try:
+            yield
+        finally:
+            self._dropped |= {field for field, *_ in self._changes(in_arrays=False)} - before
+
+    # ------------------------------------------------------------ reading
+
+    def objects(self) -> dict[str, Any]:
+        """Return the new values, for which the script may have other names; see values.py."""
+        changes = self._changes(in_arrays=False)
+        return {f"{self._name}.{field}": value for field, _, value in changes}
+
+    def read(self) -> dict[str, Any]:
+        """Return the fields as results of `Converter.to_plain`. This waits for the device.
+
+        Raises:
+            ConfigError: the script has made a change that cannot be restored.
+        """
+        fields: dict[str, Any] = {}
+        owners: dict[str, Node] = {}
+        self._left_out = {}
+        for field, node, value in list(self._changes()):
+            if node.is_sample:
+                self._refuse_sample(field, node)
+            elif value is node.value and is_array(value):
+                group = fields.setdefault(f"{_group_of(node).path}.{_ARRAYS}", {})
+                group[node.path] = _content_of(node)
+            elif (plain := self._convert(field, node, value)) is not _UNKNOWN:
+                fields[field], owners[field] = plain, node
+            elif node.variables is node.value and self._is_handle(value):
+                fields.setdefault(f"{node.path}.{_HANDLES}", []).append(field.rpartition(".")[2])
+        # Half of an object of a library would not fit to its other half.
+        broken = {field.rpartition(".")[0] for field in self._left_out}
+        for field, node in owners.items():
+            if node.is_of_library and node.path in broken and not isinstance(node.value, nn.Module):
+                self._left_out[field] = "another attribute of its object cannot be copied"
+                del fields[field]
+        return fields
+
+    def _is_handle(self, value: Any) -> bool:
+        return self._classifier.classify(value).fate is Fate.PROCESS
+
+    def _convert(self, field: str, node: Node, value: Any) -> Any:
+        """Return the plain form of a changed value, or `_UNKNOWN` if it is left out."""
+        if type(value) in ATOMS:
+            return value
+        try:
+            plain = self._copyable(value, field)
+        except ConfigError as error:
+            self._check_may_lose(field, node, value, error)
+            self._left_out[field] = "a new process could not create its value"
+            is_dict = field.endswith(_ITEMS) and isinstance(node.value, dict)
+            if not is_dict or node.is_of_library:
+                return _UNKNOWN
+            plain = self._copyable(self._without_left_out(field, value), field)
+        if node.is_data and charged_size(plain) > MAX_SMALL_BYTES:
+            self._dropped.add(field)
+            self._left_out[field] = "it is a large part of a dataset"
+        elif is_large_result(plain):
+            self._left_out[field] = "it is a large result of the forward pass"
+        else:
+            return plain
+        return _UNKNOWN
+
+    def _copyable(self, value: Any, field: str) -> Any:
+        def put(path: str, tensor: Tensor) -> str:
+            if is_dtensor(tensor) or isinstance(tensor, nn.Parameter):
+                raise ConfigError(f"{path} is a DTensor or a new parameter")
+            return path
+
+        plain = self.converter.to_plain(value, f"{self._name}.{field}")
+        pack(plain, shown(field), put)
+        return plain
+
+    def _without_left_out(self, field: str, items: dict[str, Any]) -> dict[str, Any]:
+        """Return those changes of a dict that can be copied."""
+        kept: dict[str, Any] = {"keys": [], "values": [], "gone": []}
+        for key, value in zip(items["keys"], items["values"], strict=True):
+            with suppress(ConfigError):
+                self._copyable([key, value], field)
+                kept["keys"].append(key)
+                kept["values"].append(value)
+        return kept
+
+    def _check_may_lose(self, field: str, node: Node, value: Any, error: ConfigError) -> None:
+        """Raise ConfigError unless a library or the process owns what cannot be copied."""
+        if node.is_of_library or node.is_data:
+            return
+
+        def classify(part: Any) -> Ruling:
+            is_known = id(part) in self.reach.nodes
+            return Ruling(Fate.REFERENCE) if is_known else self._classifier.classify(part)
+
+        parts = [*islice(walk("", value, classify, samples=True), MAX_OPENED)]
+        accept = f'If the training does not need it, call job.mark_handled("{shown(field)}")'
+        for _, part, ruling in parts:
+            if ruling == UNPROTECTED and (isinstance(part, Optimizer) or [*part.parameters()]):
+                raise ConfigError(
+                    f'the loop has put a new {type(part).__name__} into "{shown(field)}", which a '
+                    f"fault would lose. Create it before job.protect(), and protect it. {accept}"
+                )
+        if all(ruling.fate is Fate.REFERENCE or _is_own(part) for _, part, ruling in parts):
+            cause = shown(str(error).removeprefix(f"{self._name}."))
+            raise ConfigError(f'"{shown(field)}" cannot be restored, because {cause}. {accept}')
+
+    def _refuse_sample(self, field: str, node: Node) -> None:
+        """Raise ConfigError, because the walk knows only a few of the objects that may change."""
+        while node.is_sample and node.holder:
+            node = node.holder
+        if not (node.is_data or node.is_of_library):
+            raise ConfigError(
+                f'the loop changes the elements of "{shown(node.path)}", which has more than '
+                f"{MAX_OPENED:,} of them: pass it to job.protect(). If the training does not need "
+                f'these changes, call job.mark_handled("{shown(node.path)}")'
+            )
+        self._dropped.add(field)
+
+    def fates(self) -> Iterator[tuple[str, Ruling]]:
+        """Yield the ruling of each path that has changed."""
+        fields = self.read()
+        for field, reason in self._left_out.items():
+            yield shown(field), Ruling(Fate.LEFT_OUT, reason)
+        for field in fields.keys() - self._left_out.keys():
+            yield shown(field), Ruling(Fate.COPIED, "the loop has changed it")
+
+    # ------------------------------------------------------------ writing
+
+    def write(self, fields: Mapping[str, Any], kept: Collection[str] = ()) -> dict[str, Any]:
+        """Make the objects what they were when `read` returned these fields.
+
+        Args:
+            kept: further fields, which keep their current values.
+
+        Returns:
+            The fields whose objects the setup has not made, because the script is newer.
+        """
+        now, unknown = self.read(), {}
+        for field in now.keys() - fields.keys() - set(kept):
+            self._reset(field, now[field])
+        for field, plain in fields.items():
+            path, _, name = field.rpartition(".")
+            if (node := self.reach.find(path)) is None:
+                unknown[field] = plain
+                continue
+            try:
+                value = self.converter.from_plain(plain, f"{self._name}.{field}")
+            except ConfigError:  # it refers to such an object
+                continue
+            if name == _ARRAYS:
+                self._write_arrays(value, now.get(field, ()))
+            elif name == _ITEMS and node in self._first_items:
+                self._write_items(node, value)
+                self._contents[node] = None
+            elif node in self._first_variables and name not in (_ITEMS, _HANDLES):
+                # Such a flag may say that a file is open. The script must open it again.
+                handles = fields.get(f"{path}.{_HANDLES}", ()) if value is True else ()
+                if all(self._is_handle(_variables_of(node).get(other)) for other in handles):
+                    _set_variable(node, name, value)
+                    self._names.setdefault(node, {})[name] = None
+        self._arrays = [node for node in self._arrays if node not in self._contents]
+        self._may_release = True
+        return unknown
+
+    def _reset(self, field: str, plain: Any) -> None:
+        """Give a field its first value, as far as this is known."""
+        path, _, name = field.rpartition(".")
+        if name == _ARRAYS:
+            self._write_arrays({}, plain)
+        elif (node := self.reach.find(path)) is None:
+            return
+        elif name == _ITEMS:
+            if isinstance(first := self._first_items[node], list):
+                self._write_items(node, first)
+            elif isinstance(first, dict):
+                self._write_items(node, {"keys": [], "values": [], "gone": []})
+        elif name != _HANDLES and self._first_variables[node].get(name) is not _UNKNOWN:
+            _set_variable(node, name, self._first_variables[node].get(name, _DELETED))
+
+    def _write_arrays(self, contents: Mapping[str, Any], changed: Iterable[str]) -> None:
+        for path in (*changed, *contents):
+            if (node := self.reach.find(path)) is not None and node in self._fingerprints:
+                content = contents[path] if path in contents else self._first_arrays.get(node)
+                if content is not None:
+                    _write_content(node.value, content)
+                    self._contents[node] = None
+
+    def _write_items(self, node: Node, items: Any) -> None:
+        container, first = node.value, self._first_items[node]
+        if isinstance(container, dict) and isinstance(items, dict):
+            find, now = self._aliases.find, _dict_of(container)
+            new = dict(first) if isinstance(first, dict) and "gone" in items else {}
+            if f"{node.path}.{_ITEMS}" in self._left_out:
+                kept = self._without_left_out(f"{node.path}.{_ITEMS}", self._items_of(node))
+                new |= {k: now[k] for k in now.keys() - map(find, kept["keys"])}
+            for key in items.get("gone", ()):
+                new.pop(find(key), None)
+            new.update(zip(map(find, items["keys"]), items["values"], strict=True))
+            order = filter(new.__contains__, map(find, items.get("order", ())))
+            base: Any = OrderedDict if isinstance(container, OrderedDict) else dict
+            base.clear(container)
+            for key, value in (dict.fromkeys(order) | new).items():
+                if value is not _UNKNOWN or (value := now.get(key, _UNKNOWN)) is not _UNKNOWN:
+                    base.__setitem__(container, key, value)
+        elif isinstance(items, list) and not isinstance(container, dict):
+            base = next(base for base in (list, deque, set) if isinstance(container, base))
+            base.clear(container)
+            (set.update if base is set else base.extend)(container, items)
+
+    # ------------------------------------------------------------ memory
+
+    def may_hold_garbage(self, roots: Roots) -> bool:
+        """Return whether the script may have dropped a large object since the last `release`."""
+        may_release, self._may_release = self._may_release, False
+        if may_release and any(map(_is_large, (*self._names, *self._contents))):
+            return True
+        return not self._large_roots.issubset(id(value) for _, value in roots.variables)
+
+    def release(self, roots: Roots) -> None:
+        """Forget the large objects and the arrays that a new walk does not find."""
+        alive = Reach(roots).nodes
+        self._large_roots.intersection_update(id(value) for _, value in roots.variables)
+        gone: dict[int, Node] = {}
+        for key, node in self.reach.nodes.items():
+            is_in_gone = node.holder is not None and id(node.holder.value) in gone
+            if key not in alive and (node.num_bytes or is_in_gone):
+                gone[key] = node
+        for table in self._first_variables, self._first_items, self._names, self._contents:
+            for node in gone.values():
+                table.pop(node, None)
+        for node, first in (*self._first_variables.items(), *self._first_items.items()):
+            if isinstance(first, dict):
+                first.update({key: _UNKNOWN for key, value in first.items() if id(value) in gone})
+            elif isinstance(first, list) and not gone.keys().isdisjoint(map(id, first)):
+                self._first_items[node] = Mark.of_holders([node.value])
+        self._arrays = [node for node in self._arrays if id(node.value) not in gone]
+        self.reach.forget(gone.keys())
+        self._mark_unchanged()
 
 
-def is_restored(value: Any) -> bool:
-    """Return whether an object existed at `job.protect`, and a recovery restores it in place."""
-    return id(value) in _ids
+def shown(path: str) -> str:
+    """Return a path or a field as the script would write it, and as `job.mark_handled` takes it."""
+    for part in (_ITEMS, _ARRAYS, _HANDLES, "cell_contents"):
+        path = path.replace(f".{part}", "")
+    return path.removeprefix(f"{MAIN}.").replace("/", ".")
+
+
+def is_within(path: str, names: Iterable[str]) -> bool:
+    """Return whether one of these names is this path, or that of an object which contains it."""
+    return any(f"{path}.".startswith(f"{name}.") for name in names)
+
+
+def _paths_for(name: str) -> tuple[str, str]:
+    return name, f"{MAIN}.{name}"
+
+
+def _is_large(node: Node) -> bool:
+    return node.num_bytes >= MIN_RELEASED_BYTES
+
+
+def _is_own(value: Any) -> bool:
+    """Return whether a value is plain data, or an object of the script that has only attributes."""
+    kind = type(value)
+    if kind in ATOMS or kind in CONTAINERS or is_dtensor(value) or is_generator(value):
+        return True
+    return not is_constant(value) and is_plain_object(value) and is_class_of_script(kind)
+
+
+def _variables_of(node: Node) -> dict[str, Any]:
+    holder = node.variables
+    return dict(holder) if type(holder) is dict else variables_of(holder)
+
+
+def _is_watched(node: Node, name: object) -> bool:
+    """Return whether a variable is state. Python adds some to modules and classes."""
+    if not isinstance(name, str) or "." in name or name in node.ignored:
+        return False
+    return not (name.startswith("__") and type(node.variables) is dict)
+
+
+def _set_variable(node: Node, name: str, value: Any) -> None:
+    """Assign or delete a variable, without any code of its object."""
+    holder, is_deleted = node.variables, type(value) is str and value == _DELETED
+    is_class = isinstance(node.value, type)
+    if is_class or (type(holder) is not dict and has_slots(type(holder))):
+        base: Any = type if is_class else object
+        with suppress(AttributeError, ValueError):  # it is deleted already
+            if is_deleted:
+                base.__delattr__(node.value, name)
+            else:
+                base.__setattr__(node.value, name, value)
+        return
+    table = holder if type(holder) is dict else object.__getattribute__(holder, "__dict__")
+    if is_deleted:
+        dict.pop(table, name, None)
+    else:
+        dict.__setitem__(table, name, value)
+
+
+def _dict_of(mapping: Any) -> dict[Any, Any]:
+    return dict((OrderedDict if isinstance(mapping, OrderedDict) else dict).items(mapping))
+
+
+def _first_items_of(container: Any) -> dict[Any, Any] | list[Any] | Mark:
+    """Return a shallow copy of a container, or a mark if it is too long for this."""
+    if length_of(container) > MAX_ITEMS:
+        return Mark.of_holders([container])
+    return _dict_of(container) if isinstance(container, dict) else list(elements_of(container))
+
+
+def _has_other_items(container: Any, first: dict[Any, Any] | list[Any] | Mark) -> bool:
+    if isinstance(first, Mark):
+        return first.has_changed()
+    if isinstance(first, list):
+        return not are_same(first, elements_of(container))
+    now = _dict_of(container)
+    return not are_same([*first, *first.values()], [*now, *now.values()])
+
+
+def _equal_share(sizes: list[int], total: int) -> int:
+    """Return the largest limit for each of these sizes with which their sum fits into a total."""
+    for index, size in enumerate(sorted(sizes)):
+        if size > (share := total // (len(sizes) - index)):
+            return min(max(share, 1 << 14), MAX_BYTES)
+        total -= size
+    return MAX_BYTES
+
+
+def _group_of(node: Node) -> Node:
+    """Return the outermost container or module around an array. Many small tensors must count as
+    one large value, which does not go into the record of the rank."""
+    while not is_generator(node.value) and (holder := node.holder) is not None:
+        if holder.variables is holder.value and not isinstance(holder.value, nn.Module):
+            break
+        node = holder
+    return node
+
+
+def _content_of(node: Node) -> Any:
+    """Return the content of an array, a tensor or a generator, by reference."""
+    if is_dtensor(array := node.value):
+        name = shown(_group_of(node).path)
+        raise ConfigError(f'the loop changes the DTensors of "{name}": pass it to job.protect()')
+    if isinstance(array, (Tensor, numpy.ndarray)):
+        return without_repeats(array.detach() if isinstance(array, Tensor) else array)
+    return bytes(array) if isinstance(array, bytearray) else read_generator(array)[1]
+
+
+def _copies_of_small(nodes: Iterable[Node]) -> Iterator[tuple[Node, Any]]:
+    num_bytes = 0
+    for node in nodes:
+        is_small = node.num_bytes <= min(MAX_SMALL_BYTES, MAX_FIRST_BYTES - num_bytes)
+        if is_small and not isinstance(node.value, nn.Parameter) and not is_dtensor(node.value):
+            num_bytes += node.num_bytes
+            with suppress(NotImplementedError):  # `random.SystemRandom` has no state
+                content = _content_of(node)
+                yield node, content.clone() if isinstance(content, Tensor) else copy(content)
+
+
+def _write_content(array: Any, content: Any) -> None:
+    """Write a result of `_content_of` into the object, unless the setup has made another kind."""
+    if isinstance(array, Tensor) and isinstance(content, Tensor):
+        with torch.inference_mode(array.is_inference()):
+            target = without_repeats(array.detach())
+            if (target.shape, target.dtype) == (content.shape, content.dtype):
+                target.copy_(content)
+            else:
+                array.data = content.to(array.device, copy=True)
+    elif isinstance(array, numpy.ndarray) and isinstance(content, numpy.ndarray):
+        if (view := without_repeats(array)).shape == content.shape and view.flags.writeable:
+            view[...] = content
+    elif isinstance(array, bytearray):
+        array[:] = content
+    elif not isinstance(array, (Tensor, numpy.ndarray)):
+        write_generator(array, content)

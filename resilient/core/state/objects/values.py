@@ -8,9 +8,11 @@ which are called *anchors*. A saved value says whether it is still the object of
 
 A saved state never runs code. It can only create enums, objects of the script's classes, and
 objects from the packages of the classes that were passed to `job.protect`, unless these belong to
-Python, torch or a framework. Their constructors are not called.
+Python, torch or a framework. Their constructors are not called. It can refer to a function of the
+script, and to an operator of torch.
 """
 
+import datetime
 import math
 import random
 import sys
@@ -20,7 +22,7 @@ from copy import copy
 from enum import Enum
 from operator import length_hint
 from pathlib import Path, PurePath
-from types import SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy
@@ -41,8 +43,14 @@ from resilient.core.state.encoding import (
     unpack,
 )
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases, key_of_alias
-from resilient.core.state.objects.marks import MAX_COMPARED
-from resilient.core.state.objects.walk import ATOMS, CONTAINERS, GENERATORS, OPAQUE, attributes_of
+from resilient.core.state.objects.walk import (
+    ATOMS,
+    CONTAINERS,
+    GENERATORS,
+    MAX_OPENED,
+    OPAQUE,
+    attributes_of,
+)
 from resilient.core.state.snapshot import on_device
 from resilient.core.torch_private.tensors import is_dtensor
 from resilient.errors import ConfigError
@@ -64,6 +72,7 @@ ELEMENT_SIZE, CONTAINER_SIZE, MIN_ARRAY_SIZE = 1 << 6, 1 << 8, 1 << 12
 """The sizes in `charged_size`. Python encodes each part by itself, and copies each tensor."""
 
 _KIND = "\0kind"  # the key that tags a dict which stands for an object
+_TIMES: dict[str, Any] = {k.__name__: k for k in (datetime.datetime, datetime.date, datetime.time)}
 _BUILTIN_FACTORIES = (None, int, float, list, dict, set, str)
 
 
@@ -80,6 +89,8 @@ class Converter:
         learns: the classes that `to_plain` and `set_anchor` meet may be created later, even if they
             belong to a library or to a function. This is set while the objects are being protected.
         packages: their classes may be created like those of the script, wherever they are.
+        name_of, object_named: convert between the objects that each call of the train function
+            has, and their names. A saved value has only the name of such an object.
 
     Args:
         is_foreign: returns whether an object is restored in another way, as a parameter is.
@@ -96,6 +107,8 @@ class Converter:
         self.learns = True
         self.packages: set[str] = set()
         self.is_foreign = is_foreign
+        self.name_of: Callable[[Any], str | None] = lambda value: None
+        self.object_named: Callable[[str], Any] = lambda name: None
         self._known: dict[str, type] = {"types:SimpleNamespace": SimpleNamespace}
         self._anchors: dict[str, dict[str, Any]] = {}  # the objects by path, for each anchor
 
@@ -112,15 +125,19 @@ class Converter:
                 return
             if self.learns and (is_plain_object(value) or isinstance(value, (Enum, tuple))):
                 self._name_of(type(value), path)
-            if isinstance(value, (list, tuple, deque)) and len(value) > MAX_COMPARED:
+            if isinstance(value, (list, tuple, deque)) and len(value) > MAX_OPENED:
                 return
-            if not self.is_foreign(value) and len(parts := self._parts_of(value)) <= MAX_COMPARED:
+            if not self.is_foreign(value) and len(parts := self._parts_of(value)) <= MAX_OPENED:
                 for key, part in parts.items():
                     note(f"{path}.{key}", part, depth + 1)
 
         for path, value in values:  # a data set must not use up the limit of the values after it
-            limit, num_visits = len(found) + 10 * MAX_COMPARED, Counter[int]()
+            limit, num_visits = len(found) + 10 * MAX_OPENED, Counter[int]()
             note(path, value, 0)
+
+    def allow(self, kind: type) -> None:
+        """Let a saved value create objects of a class."""
+        self._known[f"{kind.__module__}:{kind.__qualname__}"] = kind
 
     def anchored(self) -> list[tuple[str, Any]]:
         """Return the objects of all anchors, each after its path."""
@@ -154,6 +171,8 @@ class Converter:
             return value
         if depth < 0:
             raise _Deep
+        if (name := self.name_of(value)) is not None:
+            return {_KIND: "named", "name": name}
         anchor = next(
             (name for name, element in self._anchors.items() if element.get(path) is value), None
         )
@@ -181,6 +200,15 @@ class Converter:
             return {_KIND: "generator", "value": read_generator(value)}
         if isinstance(value, PurePath):
             return {_KIND: "path", "value": str(value)}
+        if kind in _TIMES.values():
+            return {_KIND: kind.__name__, "value": value.isoformat()}
+        if kind is datetime.timedelta:
+            return {_KIND: "timedelta", "value": (value.days, value.seconds, value.microseconds)}
+        if kind is range:
+            return {_KIND: "range", "value": (value.start, value.stop, value.step)}
+        if kind in (FunctionType, BuiltinFunctionType):
+            name = f"{value.__module__}:{value.__name__}"
+            return {_KIND: "function", "name": name} if _function_named(name) is value else value
         if isinstance(value, Enum):
             return {_KIND: self._name_of(kind, path), "value": value.name}
         if kind in (list, tuple, deque) and ATOMS.issuperset(map(type, value)):
@@ -240,6 +268,18 @@ class Converter:
             return fill(there, saved) if "value" in value else there
         if name == "alias":
             return self._aliases.find(value["name"])
+        if name == "named":
+            return self.object_named(value["name"])
+        if name == "function":
+            if (function := _function_named(value["name"])) is None:
+                raise ConfigError(
+                    f"{path} was the function {value['name']}, which the script lacks"
+                )
+            return function
+        if name in _TIMES:
+            return _TIMES[name].fromisoformat(saved)
+        if name in ("timedelta", "range"):
+            return (range if name == "range" else datetime.timedelta)(*saved)
         if name == "generator":
             return _make_generator(*saved)
         if name == "path":
@@ -261,7 +301,7 @@ class Converter:
     def _name_of(self, kind: type, path: str) -> str:
         name = f"{kind.__module__}:{kind.__qualname__}"
         if self.learns:
-            self._known[name] = kind
+            self.allow(kind)
         if self._find(name) is None:
             raise ConfigError(
                 f"{path} is a {kind.__name__}, which a new process could not create: create such "
@@ -281,6 +321,19 @@ class Converter:
             return None
         is_of_script = is_script_module(module) or module.partition(".")[0] in self.packages
         return found if is_of_script or issubclass(found, Enum) else None
+
+
+def _function_named(name: str) -> Any:
+    """Return a global function of the script or an operator of torch, or None."""
+    module, _, attribute = name.partition(":")
+    found = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
+    if module in ("torch._C._nn", "torch.nn.functional"):
+        found = vars(nn.functional).get(attribute)
+    elif not (
+        is_script_module(module) or (module == "torch" and type(found) is BuiltinFunctionType)
+    ):
+        return None
+    return found if type(found) in (FunctionType, BuiltinFunctionType) else None
 
 
 def fill(there: Any, value: Any) -> Any:
@@ -421,6 +474,23 @@ def num_bytes_in(value: Any, depth: int = 2 * USUAL_DEPTH) -> int:
     if not depth or ATOMS.issuperset(map(type, value)):
         return 0
     return sum(num_bytes_in(item, depth - 1) for item in value)
+
+
+def is_large_result(plain: Any, max_bytes: int = 1 << 20) -> bool:
+    """Return whether a converted value has many bytes in tensors of an autograd graph.
+
+    Such a value belongs to its step. No copy could replace it in a further backward pass.
+    """
+    waiting, num_bytes = [plain], 0
+    for value in waiting:
+        if isinstance(value, Tensor):
+            num_bytes += value.nbytes * (value.grad_fn is not None)
+        elif type(value) in _SEQUENCES or type(value) in _MAPPINGS:
+            parts = value.values() if type(value) in _MAPPINGS else value
+            waiting += () if ATOMS.issuperset(map(type, parts)) else parts
+        if num_bytes > max_bytes or len(waiting) > MAX_DEEP_PARTS:
+            break
+    return num_bytes > max_bytes
 
 
 def charged_size(plain: Any) -> int:

@@ -1,8 +1,8 @@
 """The one walk over the objects of a script, and the one rule for what happens to each part.
 
 A *path* is the place of a part, such as "ema.shadow.0". `Classifier.classify` gives each part one
-`Fate`, and `walk` follows the parts that are copied, at any depth. Modules, plain objects and
-callbacks all use these two functions, and options use `is_value`.
+`Fate`, and `walk` follows the parts that are copied, at any depth. Modules, plain objects,
+callbacks and the variables of the script all use these functions, and options use `is_value`.
 
 Only the class and the identity of an object decide. Its name does not, and neither does the place
 where its class is installed. The walk only reads memory. It calls no method that the class of an
@@ -30,10 +30,11 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from dataclasses import is_dataclass
 from enum import Enum
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import PurePath
 from types import (
     BuiltinFunctionType,
+    CellType,
     CodeType,
     FunctionType,
     MappingProxyType,
@@ -78,6 +79,9 @@ PLATFORM = sys.stdlib_module_names | {"numpy", "torch"}
 ELEMENT_BYTES = 8
 """The size with which each element of a container counts in `is_value`."""
 
+MAX_OPENED, NUM_SAMPLED = 4096, 64
+"""A longer container is data, of which `sampled_parts` returns only so many elements."""
+
 _CONSTANTS: tuple[type, ...] = (
     *(type(None), str, bytes, range, numbers.Number, numpy.generic, Enum, PurePath),
     *(datetime.date, datetime.time, datetime.timedelta, numpy.dtype, torch.dtype, torch.device),
@@ -85,8 +89,6 @@ _CONSTANTS: tuple[type, ...] = (
 )
 _OF_A_PROCESS = (logging.Logger, logging.Handler, threading.Thread, Executor, Future)
 _FABRICS = ("lightning.fabric.fabric", "lightning_fabric.fabric")
-_OF_EACH_THREAD = frozenset(vars(threading.Thread(name="unused")))
-_SIGNALLING = ("queue", "_queue", "threading", "_thread")  # the modules of queues, events and locks
 
 OPAQUE = (*CODE, nn.Module, Optimizer, DataLoader, *_OF_A_PROCESS)
 """Types of objects that are never copied attribute by attribute."""
@@ -179,7 +181,6 @@ class Classifier:
         self._storages: set[int] = set()
         self._further_ids: frozenset[int] = frozenset()
         self._frameworks: tuple[str, ...] = ()
-        self._is_open: Callable[[Any], bool] = lambda code: False
 
     def set_protected(self, objects: list[Any]) -> None:
         """Name the objects that are restored in another way. This also changes the variants."""
@@ -193,12 +194,6 @@ class Classifier:
         new = copy.copy(self)
         new._further_ids = self._further_ids.union(map(id, protected))
         new._frameworks = (*self._frameworks, *frameworks)
-        return new
-
-    def with_code(self, is_open: Callable[[Any], bool]) -> Classifier:
-        """Return a classifier that enters the functions and the classes that `is_open` accepts."""
-        new = copy.copy(self)
-        new._is_open = is_open
         return new
 
     def classify(self, value: Any) -> Ruling:
@@ -217,7 +212,7 @@ class Classifier:
         if is_of_process(value):
             return _OF_PROCESS
         if issubclass(kind, CODE):
-            return IS_CODE._replace(is_entered=self._is_open(value))
+            return IS_CODE
         return self._classify_object(kind)
 
     def _classify_object(self, kind: type) -> Ruling:
@@ -292,19 +287,22 @@ def is_or_wraps(value: Any, ids: Container[int]) -> bool:
 
 
 def walk(
-    path: str, value: Any, classify: Callable[[Any], Ruling]
+    path: str, value: Any, classify: Callable[[Any], Ruling], *, samples: bool = False
 ) -> Iterator[tuple[str, Any, Ruling]]:
     """Yield an object and each part inside it once, with its shortest path and its ruling.
 
     Parts with a type of `ATOMS` are not yielded, because their container stands for them. The walk
     enters a part only when the next one is asked for, so a caller can stop before a huge container.
+
+    Args:
+        samples: follow `sampled_parts`.
     """
     todo, seen = deque([(path, value)]), {id(value)}
     while todo:
         path, value = todo.popleft()
         yield path, value, (ruling := classify(value))
         if ruling.is_entered:
-            for key, part in parts_in(value):
+            for key, part in (sampled_parts if samples else parts_in)(value):
                 if type(part) not in ATOMS and id(part) not in seen:
                     seen.add(id(part))
                     todo.append((f"{path}.{key}", part))
@@ -327,6 +325,33 @@ def parts_in(value: Any, *, is_complete: bool = False) -> Iterable[tuple[str | i
             items = enumerate(list(base.items(value)))
             return found + [(k if type(k) in (str, int) else i, part) for i, (k, part) in items]
     return [*found, *enumerate(elements)]
+
+
+def sampled_parts(value: Any) -> Iterable[tuple[str | int, Any]]:
+    """Return `parts_in`, at a cost that does not grow with the length of a container."""
+    if length_of(value) <= MAX_OPENED:
+        return parts_in(value)
+    return [*variables_of(value).items(), *enumerate(some_elements(value, NUM_SAMPLED))]
+
+
+def length_of(value: Any) -> int:
+    """Return the number of `elements_of`."""
+    if issubclass(kind := type(value), numpy.ndarray):
+        return int(value.size) if value.dtype == object else 0
+    return next((base.__len__(value) for base in CONTAINERS if issubclass(kind, base)), 0)
+
+
+def some_elements(value: Any, limit: int) -> Any:
+    """Return at most so many `elements_of`. Those of a list or a tuple are evenly spaced."""
+    if (length := length_of(value)) <= limit:
+        return elements_of(value)
+    spaced = slice(None, None, -(-length // limit))
+    if issubclass(kind := type(value), numpy.ndarray):
+        return list(numpy.asarray(value).flat[spaced])
+    base = next(base for base in CONTAINERS if issubclass(kind, base))
+    if base in (list, tuple):
+        return base.__getitem__(value, spaced)
+    return list(islice(base.values(value) if base in DICTS else base.__iter__(value), limit))
 
 
 def elements_of(value: Any) -> Any:
@@ -369,6 +394,9 @@ def variables_of(value: Any) -> dict[str, Any]:
             with suppress(ValueError):  # the variable has no value yet
                 found[name] = cell.cell_contents
         return found | {"__defaults__": value.__defaults__, "__kwdefaults__": value.__kwdefaults__}
+    if kind is CellType:
+        with suppress(ValueError):
+            return {"cell_contents": value.cell_contents}
     if kind is MethodType:
         return {"__self__": value.__self__, "__func__": value.__func__}
     if issubclass(kind, functools.partial):
@@ -391,19 +419,9 @@ def is_options(kind: type) -> bool:
     return is_record and not has_slots(kind)
 
 
-def script_values_in(holder: Any) -> dict[str, Any]:
-    """Return the callbacks of a `Fabric`, or the attributes that a subclass of `Thread` has added,
-    by name."""
-    kind = type(holder)
-    if kind.__module__ in _FABRICS:
-        return {f"callbacks.{index}": part for index, part in enumerate(holder._callbacks)}
-    if not issubclass(kind, threading.Thread) or is_of_platform(kind):
-        return {}
-    return {
-        name: part
-        for name, part in attributes_of(holder).items()
-        if name not in _OF_EACH_THREAD and type(part).__module__ not in _SIGNALLING
-    }
+def callbacks_of(value: Any) -> list[Any]:
+    """Return the callbacks of a `Fabric`, which are the only values of the script in it."""
+    return list(value._callbacks) if type(value).__module__ in _FABRICS else []
 
 
 # ---------------------------------------------------------------- subclasses of a framework

@@ -1,15 +1,20 @@
 """Reads and writes the fields of the objects that may differ between the ranks.
 
-A *field* is an attribute of a module, a buffer, or a value of another protected object. Its key is
-the name of its object and its path. The small fields go into the record of the rank. The large ones
-are a part of the snapshot, like parameters, because encoding them would take too long.
+A *field* is an attribute of a module, a buffer, a value of another protected object, or a variable
+of the script. Its key is the name of its object and its path. The small fields go into the record
+of the rank. The large ones are a part of the snapshot, like parameters, because encoding them would
+take too long.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+import inspect
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from resilient.core.state.encoding import Node, pack, unpack
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
@@ -21,14 +26,20 @@ from resilient.core.state.objects.attributes import (
     watch_hooks,
 )
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
-from resilient.core.state.objects.plain import Fields, StateDict
-from resilient.core.state.objects.shard import shards_in
+from resilient.core.state.objects.plain import Fields, StateDict, has_state_dict
+from resilient.core.state.objects.reach import MAX_NODES, Roots, hooks_in, tables_of_hooks
+from resilient.core.state.objects.scope import shown
+from resilient.core.state.objects.shard import Shard, shards_in
 from resilient.core.state.objects.values import Converter, is_generator, load, why_too_large
-from resilient.core.state.objects.walk import Classifier, Fate, Ruling
+from resilient.core.state.objects.walk import CODE, Classifier, Fate, Ruling, is_of_runtime, walk
+from resilient.core.state.small_state import gradients, loop_scope
 from resilient.core.state.small_state.buffers import PREFIX, ModuleBuffers
-from resilient.core.state.small_state.field_watcher import FieldWatcher
+from resilient.core.state.small_state.gradients import CarriedGradients
+from resilient.core.state.small_state.loop_scope import LoopScope
 from resilient.core.state.small_state.record import Values, dump_fields
 from resilient.core.state.snapshot import StateSnapshot, Tensors, on_device
+from resilient.core.torch_private.ddp import comm_hook_states
+from resilient.core.torch_private.tensors import submodules
 from resilient.errors import ConfigError
 
 
@@ -37,7 +48,8 @@ class ProtectedFields:
 
     Attributes:
         first: the values before the objects were restored.
-        watchers: follow the objects through each call.
+        of_script: the objects that the script has not protected.
+        step: returns the number of steps that have ended.
 
     Args:
         keeps_buffers: the buffers of the modules may differ between the ranks.
@@ -45,7 +57,9 @@ class ProtectedFields:
 
     def __init__(self, *, keeps_buffers: bool) -> None:
         self.first: Values = {}
-        self.watchers: list[FieldWatcher] = []
+        self.of_script = LoopScope()
+        self.step: Callable[[], int] = int
+        self._gradients = CarriedGradients({}, (), int)
         self._last: Values = {}  # of `read`
         self._keeps_buffers = keeps_buffers
         self._objects: dict[str, Fields] = {}
@@ -61,6 +75,8 @@ class ProtectedFields:
         others: Iterable[Any],
         protected: Mapping[str, Any] | None = None,
         optimizers: Collection[ProtectedOptimizer] = (),
+        *,
+        has_mesh: bool = False,
     ) -> None:
         """Begin to watch the modules and the objects that may differ between the ranks.
 
@@ -71,6 +87,7 @@ class ProtectedFields:
         Raises:
             ConfigError: one of the objects cannot be kept.
         """
+        protected = protected or objects
         classifier = self._classifier = Classifier()
         aliases = self._aliases = Aliases(objects)
         modules = [value for value in objects.values() if isinstance(value, nn.Module)]
@@ -87,6 +104,9 @@ class ProtectedFields:
         for name, value in objects.items():
             if isinstance(value, nn.Module) and self._keeps_buffers:
                 self._objects[PREFIX + name] = ModuleBuffers(value)
+        self._gradients.close()
+        self._gradients = CarriedGradients(protected, self.of_script.handled, self.step)
+        self._objects[gradients.NAME] = self._gradients
         copied = [name for name, fields in self._objects.items() if isinstance(fields, StateDict)]
         self._converter = Converter(classifier.is_foreign, aliases, copied)
         # A reference to another protected object is no state of the object that has it.
@@ -95,7 +115,8 @@ class ProtectedFields:
             self._converter,
             aliases,
             watch_hooks(modules),
-            bool(shards_in(protected or objects)),
+            bool(shards_in(protected)),
+            has_mesh,
         )
         self._attributes = []
         for name, fields in self._objects.items():
@@ -105,12 +126,54 @@ class ProtectedFields:
         self.set_anchor("protect")
         self.first = self.read()[0]
         self._converter.learns = False
-        parts = dict(self._converter.anchored())
-        for watcher in self.watchers:
-            watcher.attach(protected or objects, self._attributes, parts, classifier, optimizers)
+        self.of_script.attach(self._roots_in(protected, optimizers), aliases)
 
-    def watch(self, watcher: FieldWatcher) -> None:
-        self.watchers.append(watcher)
+    def _roots_in(
+        self, protected: Mapping[str, Any], optimizers: Collection[ProtectedOptimizer]
+    ) -> Roots:
+        """Return what the protected objects restore, and what they only hold."""
+        uncopied = [item for one in self._attributes for item in one.uncopied.items()]
+        owners = [owner for one in self._attributes for owner in one.owners.values()]
+        known = self._classifier.variant([*protected.values(), *owners])
+        parts = (walk("", value, known.classify, samples=True) for _, value in uncopied)
+        in_uncopied = {id(part) for found in parts for _, part, _ in islice(found, MAX_NODES)}
+        restored = [
+            part
+            for _, part in self._converter.anchored()
+            if id(part) not in in_uncopied and not isinstance(part, CODE)
+        ]
+        inner = [*uncopied, *hooks_in(tables_of_hooks(protected))]
+        inner += [item for one in self._attributes for item in one.code()]
+        inner += [("", type(value)) for value in protected.values()]
+        inner += [("<hooks>", state) for state in comm_hook_states()]
+        for entry in optimizers:
+            restored += entry.made_parts()
+            inner += entry.attributes.left_out.items()
+            inner.append((f"{entry.name}.step", inspect.unwrap(type(entry.optimizer).step)))
+        named = dict(protected)
+        for name, value in protected.items():
+            if isinstance(value, nn.Module):
+                named |= submodules(value, name)
+                restored += (p.grad for p in value.parameters() if p.grad is not None)
+        declaring = {name: value for name, value in protected.items() if _declares_state(value)}
+        return Roots([], [], inner, declaring, named, known.variant(restored))
+
+    def begin_checkpoint(self, step: int) -> None:
+        """Prepare for the first read of a step that has ended."""
+        self._gradients.begin_checkpoint(step)
+        self.of_script.release_garbage()
+
+    def end_checkpoint(self) -> None:
+        for attributes in self._attributes:
+            attributes.has_committed = True
+
+    def new_code(self) -> dict[str, Any]:
+        """See `Attributes.new_code`."""
+        return dict(item for one in self._attributes for item in one.new_code().items())
+
+    def is_restored(self, value: Any) -> bool:
+        """Return whether a recovery restores the changes of an object, or of a cell, in place."""
+        return self.of_script.restores(value)
 
     def follow_modules(self, others: Iterable[Any]) -> None:
         """Watch the parts that the script has put into its modules since `attach`.
@@ -125,8 +188,6 @@ class ProtectedFields:
         for fields in self._objects.values():
             if isinstance(fields, ModuleAttributes):
                 fields.follow_module()
-        for watcher in self.watchers:
-            watcher.follow_modules()
 
     def generators(self) -> dict[str, Any]:
         """Return the random number generators in the protected objects, by their paths."""
@@ -158,11 +219,12 @@ class ProtectedFields:
     def set_anchor(self, anchor: str) -> None:
         """Note the objects at a point of the script at which a restore may happen."""
         found = [
-            (f"{name}.{field}" if field else name, value)
+            (_key_of(name, field), value)
             for name, fields in self._objects.items()
             for field, value in fields.objects().items()
         ]
         self._converter.set_anchor(anchor, found)
+        self.of_script.set_anchor(anchor)
 
     def detach(self, *, resets: bool) -> None:
         """Release the objects.
@@ -171,16 +233,20 @@ class ProtectedFields:
             resets: return them to the values with which they were attached. An object may outlive
                 the call of the train function, and must not keep values of an interrupted step.
         """
-        for watcher in self.watchers:
-            watcher.detach(is_interrupted=resets)
+        self._gradients.close()
         if resets:
             self._objects = {
                 name: fields
                 for name, fields in self._objects.items()
-                if not isinstance(fields, (StateDict, ModuleBuffers))
+                if not isinstance(fields, (StateDict, ModuleBuffers, CarriedGradients))
             }
-            with suppress(ConfigError):  # a value that cannot be kept has ended the function
+            # A value that cannot be kept, or a fault of the device, may have ended the function.
+            with suppress(ConfigError, RuntimeError):
+                self.of_script.write({}, ())
+            self.of_script = LoopScope()
+            with suppress(ConfigError):
                 self.write(self.first)
+        self.of_script, self._gradients = LoopScope(), CarriedGradients({}, (), int)
         self._objects, self._converter, self._last = {}, Converter(), {}
         self._aliases, self._attributes, self._modules = NO_ALIASES, [], []
 
@@ -189,13 +255,12 @@ class ProtectedFields:
         for name, fields in self._objects.items():
             if isinstance(fields, Attributes):
                 yield from fields.fates()
-            elif not isinstance(fields, ModuleBuffers):
+            elif not isinstance(fields, (ModuleBuffers, CarriedGradients)):
                 reason = "its state_dict() decides" if isinstance(fields, StateDict) else ""
                 yield name, Ruling(Fate.COPIED, reason or "it is state as a whole")
             for key in getattr(fields, "metrics", ()):
                 yield f"{name}.{key}", Ruling(Fate.COPIED, "it is state as a whole")
-        for watcher in self.watchers:
-            yield from watcher.fates()
+        yield from self.of_script.fates()
 
     def read(self) -> tuple[Values, dict[str, Any]]:
         """Return all fields, and the large ones as results of `Converter.to_plain`. This waits for
@@ -207,8 +272,9 @@ class ProtectedFields:
             if isinstance(fields, ModuleBuffers):
                 values |= {f"{name}.{field}": value for field, value in fields.encoded().items()}
             for field, value in fields.read().items():
-                key = f"{name}.{field}" if field else name
+                key = _key_of(name, field)
                 values[key], plains[key] = b"", self._converter.to_plain(value, key)
+        plains |= {f"{loop_scope.NAME}.{k}": plain for k, plain in self.of_script.read().items()}
         for key, data in dump_fields(plains).items():
             # Several records are kept, but a value that has not changed takes its memory once.
             values[key] = old if (old := self._last.get(key)) == data else data
@@ -232,22 +298,29 @@ class ProtectedFields:
         now, _ = self.read()
         nodes: dict[str, Node] = {} if snapshot is None else snapshot.metadata.fields
         others = {} if snapshot is None else snapshot.others
-        for name, fields in self._objects.items():
-            own, own_nodes = fields_in(values, name), fields_in(nodes, name)
-            current = fields_in(now, name)
-            is_same = all(not data or data == current.get(field) for field, data in own.items())
-            if is_same and current.keys() <= own.keys() and not own_nodes:
-                continue
-            new = {field: value for field, value in fields.read().items() if own.get(field) == b""}
-            plains = {field: load(data) for field, data in own.items() if data}
-            for field, node in own_nodes.items():
+
+        def plains_of(name: str) -> dict[str, Any]:
+            plains = {field: load(data) for field, data in fields_in(values, name).items() if data}
+            for field, node in fields_in(nodes, name).items():
                 plains[field] = unpack(node, lambda key, kind: on_device(others[key].clone(), kind))
             for field, plain in plains.items():
-                key = f"{name}.{field}" if field else name
-                if why_too_large(plain, key):  # what a checkpoint holds must continue
-                    self._unlimited.add(key)
-                new[field] = self._converter.from_plain(plain, key)
+                if why_too_large(plain, key := _key_of(name, field)):
+                    self._unlimited.add(key)  # what a checkpoint holds must continue
+            return plains
+
+        for name, fields in self._objects.items():
+            own, current = fields_in(values, name), fields_in(now, name)
+            is_same = all(not data or data == current.get(field) for field, data in own.items())
+            if is_same and current.keys() <= own.keys() and not fields_in(nodes, name):
+                continue
+            new = {field: value for field, value in fields.read().items() if own.get(field) == b""}
+            for field, plain in plains_of(name).items():
+                new[field] = self._converter.from_plain(plain, _key_of(name, field))
             fields.write(new)
+        # The scope comes last, because a `load_state_dict()` may have changed its objects.
+        own = fields_in(values, loop_scope.NAME)
+        kept = [field for field, data in own.items() if not data]
+        self.of_script.write(plains_of(loop_scope.NAME), kept)
 
     def pack_large(self, large: Mapping[str, Any]) -> tuple[dict[str, Node], Tensors]:
         """Return the large fields as a snapshot has them. Their tensors are not copied."""
@@ -270,6 +343,16 @@ class ProtectedFields:
                 raise ConfigError(why)
 
 
+def _key_of(name: str, field: str) -> str:
+    return f"{name}.{field}" if field else name
+
+
+def _declares_state(value: Any) -> bool:
+    """Return whether the `state_dict()` of an object decides what is restored of it."""
+    is_read = isinstance(value, (nn.Module, Optimizer, DataLoader, Fields, Shard))
+    return has_state_dict(value) and not is_read and not is_of_runtime(type(value))
+
+
 def _attributes_in(fields: Fields) -> list[Attributes]:
     metrics = fields.metrics.values() if isinstance(fields, ModuleAttributes) else ()
     return [fields, *metrics] if isinstance(fields, Attributes) else []
@@ -283,6 +366,18 @@ def fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:
         for key, value in by_key.items()
         if key == name or key.startswith(prefix)
     }
+
+
+def name_of_field(key: str) -> str:
+    """Return the name under which the script knows a field."""
+    # The key of a field of `ModuleBuffers` ends with a checksum.
+    return shown(key.partition(" #")[0].removeprefix(f"{loop_scope.NAME}."))
+
+
+def of_training(values: Values) -> list[str]:
+    """Return the keys of the fields that have values of the script, other than buffers."""
+    notes = f"{loop_scope.NAME}.{loop_scope.PLACE}", f"{gradients.NAME}.{gradients.LACKING}"
+    return [key for key in without_buffers(values) if key not in notes]
 
 
 def without_buffers(values: Values) -> Values:

@@ -73,11 +73,11 @@ class Internals(Attributes):
         replaced = {k[0] for k, first in self._data_ids.items() if id(self._value_of(k)) != first}
         return super()._flags_in(values, incomplete | replaced)
 
-    def surroundings(self) -> list[tuple[str, Any]]:
+    def code(self) -> list[tuple[str, Any]]:
         return []
 
-    def lost(self) -> list[str]:
-        return []
+    def new_code(self) -> dict[str, Any]:
+        return {}
 
     def objects(self) -> dict[str, Any]:
         return {path: value for path, value in super().objects().items() if _is_small(value)}
@@ -96,7 +96,7 @@ def _is_collection(value: Any) -> bool:
 
 
 def _is_small(value: Any) -> bool:
-    """Return whether each step can read a value quickly, and without a wait for a device."""
+    """Return whether each checkpoint can read a value quickly, and without a wait for a device."""
 
     def classify(part: Any) -> Ruling:
         return PROTECTED if isinstance(part, Tensor) and not part.is_cpu else COPIED

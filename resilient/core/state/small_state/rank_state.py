@@ -21,16 +21,22 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import LostRecords, StateCopy
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.state.encoding import Node, encode
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
+from resilient.core.state.objects.scope import is_within
 from resilient.core.state.objects.values import dump, load
 from resilient.core.state.owners import object_of
 from resilient.core.state.small_state.buffers import PREFIX, old_values_in
 from resilient.core.state.small_state.comparison import EMPTY, RankComparison, ValueSummary
-from resilient.core.state.small_state.fields import ProtectedFields, fields_in, without_buffers
+from resilient.core.state.small_state.fields import (
+    ProtectedFields,
+    fields_in,
+    name_of_field,
+    of_training,
+    without_buffers,
+)
 from resilient.core.state.small_state.record import (
     EpochStart,
     RankRecord,
@@ -41,7 +47,7 @@ from resilient.core.state.small_state.record import (
 from resilient.core.state.small_state.record_log import RecordLog
 from resilient.core.state.small_state.rng import Generators, RandomState, seed_all
 from resilient.core.state.snapshot import StateSnapshot, Tensors
-from resilient.errors import ResilientError
+from resilient.errors import ConfigError, ResilientError
 
 COMPARE_EVERY = 1024
 """The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
@@ -91,8 +97,7 @@ class RankState:
     """Makes the record of each checkpoint, and chooses the values with which a rank continues.
 
     Attributes:
-        epoch_start, of_loaders, early_hooks: go into the next records. They are replaced, and
-            never changed.
+        epoch_start, of_loaders: go into the next records. They are replaced, and never changed.
         files, next_step: see `RankRecord`.
         before_record: functions that bring `of_loaders`, `files` and `next_step` up to date.
 
@@ -114,7 +119,6 @@ class RankState:
         self.of_loaders: Values = {}
         self.files = b""
         self.before_record: list[Callable[[], None]] = []
-        self.early_hooks: tuple[str, ...] = ()
         self.next_step = b""
         self.fields = ProtectedFields(keeps_buffers=not has_derived_random)
         self.records = RecordLog(note, store)
@@ -134,12 +138,14 @@ class RankState:
         generation: int = -1,
         protected: Mapping[str, Any] | None = None,
         optimizers: Collection[ProtectedOptimizer] = (),
+        *,
+        has_mesh: bool = False,
     ) -> None:
         """Take a place in a generation, with these objects; see `ProtectedFields.attach`."""
         self._rank, self._layout, self._generation = rank, layout, generation
         self.next_step = b""
-        self.fields.attach(objects, others, protected, optimizers)
-        self._new, self.early_hooks = {}, ()
+        self.fields.attach(objects, others, protected, optimizers, has_mesh=has_mesh)
+        self._new = {}
 
     def set_of_some(self, names: Collection[str]) -> None:
         """Note the objects that only some ranks have or had."""
@@ -163,16 +169,13 @@ class RankState:
         This waits for the device. `RecordLog.store` keeps the record.
 
         Args:
-            step: the step that has just ended, for the `FieldWatcher`s. None: they see nothing,
-                for example because they have seen this step before.
+            step: the step that has just ended. None: it has been read before.
         """
         if step is not None:
-            for watcher in self.fields.watchers:
-                watcher.before_commit(step)
+            self.fields.begin_checkpoint(step)
         values, large = self.fields.read()
         if step is not None:
-            for watcher in self.fields.watchers:
-                watcher.commit(step)
+            self.fields.end_checkpoint()
         return RankSnapshot(self._record_of(values, num_sections), *self.fields.pack_large(large))
 
     def restored_digests(self) -> list[tuple[StateDigest, ...]]:
@@ -205,7 +208,6 @@ class RankState:
             of_loaders=self.of_loaders,
             files=self.files,
             next_step=self.next_step,
-            early_hooks=self.early_hooks,
         )
 
     def _read_generators(self) -> Generators:
@@ -276,14 +278,23 @@ class RankState:
             generators = record_of(data).generators if data else Generators()
         self._restore_generators(generators, rank, step)
         is_of_other = not is_shard and own is not None and own.rank != reference.rank
-        if own is not None and step:
-            large = (key for key in self._comparison.differing if own.values.get(key) == b"")
-            of_other = (key for key in large if is_of_other and object_of(key) not in owned)
-            for key in sorted({*self._lacking_in(own.values), *of_other}):
-                suspect(key, "no node has the value of each rank", "Keep it equal on all ranks")
+        if own is not None and step and is_of_other:
+            self._check_has_large(own, owned)
         # At step 0, the ranks do not know yet whether their large fields differ.
         is_first = not step and not reference.num_sections
         self._take(record, None if is_first and is_of_other else snapshot)
+
+    def _check_has_large(self, own: RankRecord, owned: Collection[str]) -> None:
+        """Raise ConfigError if this rank would get a large value that has differed from its own."""
+        large = {key for key in self._comparison.differing if own.values.get(key) == b""}
+        for key in sorted(large & without_buffers(own.values).keys()):
+            name = name_of_field(key)
+            if object_of(key) not in owned and not is_within(name, self.fields.of_script.handled):
+                raise ConfigError(
+                    f'"{name}" has differed between the ranks, and is too large for their records, '
+                    f"so rank {self._rank} has lost its own value. Make it equal on all ranks, or "
+                    f'smaller. If the training does not need it, call job.mark_handled("{name}")'
+                )
 
     def _record_to_restore(
         self, step: int, data: bytes | None, reference: RankRecord
@@ -331,10 +342,6 @@ class RankState:
         is_resized = reference.layout != self._layout
         if of_all.gone and not is_resized and (names := self._of_each_rank().difference(handled)):
             raise RecordsLost(LostRecords(step, of_all.gone), names)
-        if own is None and not is_resized and GENERATORS not in handled:
-            # Without generators the job goes on, but a value may have just begun to differ.
-            for name in sorted({*map(object_of, without_buffers(reference.values))}):
-                suspect(name, "no node has the value of each rank", "Keep it equal on all ranks")
         if self._comparison.differing != known and own is None:
             record = self._choose()
             first = {
@@ -355,7 +362,10 @@ class RankState:
     def _of_each_rank(self) -> set[str]:
         """Return the names of the objects that no other rank could give to this one."""
         names = {object_of(key.removeprefix(PREFIX)) for key in self._comparison.differing}
-        return names if self._random is None else {*names, GENERATORS}
+        if self._random is not None:
+            return {*names, GENERATORS}
+        # Any value may have begun to differ since the ranks have compared it.
+        return names.union(map(object_of, of_training(self._restored.reference.values)))
 
     def _choose(self) -> RankRecord:
         """Return the record with which this rank continues."""
@@ -379,7 +389,7 @@ class RankState:
             record = replace(record, values=record.values | lacking, epoch_start=start)
         self.fields.write(record.values, snapshot)
         self.epoch_start, self.files = record.epoch_start, record.files
-        self.of_loaders, self.early_hooks = record.of_loaders, record.early_hooks
+        self.of_loaders = record.of_loaders
         record = replace(
             record,
             generators=self._read_generators(),

@@ -15,7 +15,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from resilient.core.checks.liveness import Names, read_by, stored
-from resilient.core.state.objects.marks import MAX_COMPARED, glance_at
+from resilient.core.state.objects.marks import MAX_OPENED, glance_at
 from resilient.core.state.objects.walk import CODE, is_of_runtime
 from resilient.ext.script_checks.carried.corrections import Correction, LoopFindings
 from resilient.ext.script_checks.carried.helpers import UNKNOWN, ParsedFiles, value_of
@@ -66,7 +66,7 @@ class LoopPositions:
                 return True
             closed = (*CODE, Tensor, nn.Module, *map(type, own))
             inner = (part for part in parts if not issubclass(type(part), closed))
-            parts = gc.get_referents(*inner)[:MAX_COMPARED]
+            parts = gc.get_referents(*inner)[:MAX_OPENED]
         return False
 
     def note_batches(

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from resilient.core.imports import is_script_module
-from resilient.core.state.objects.marks import MAX_COMPARED, ids_in, items_of
+from resilient.core.state.objects.marks import MAX_OPENED, ids_in, items_of
 from resilient.core.state.objects.walk import ATOMS, CONTAINERS, is_of_runtime
 from resilient.core.state.watch import addresses_of
 from resilient.core.torch_private.tensors import local_tensor
@@ -73,7 +73,7 @@ def _parts_of(protected: Sequence[Any]) -> Iterator[Any]:
         seen.update(new)
         yield from new.values()
         opened = (value for value in new.values() if _is_opened(type(value), not depth))
-        level = [part for value in opened for part in items_of(value)[:MAX_COMPARED]]
+        level = [part for value in opened for part in items_of(value)[:MAX_OPENED]]
 
 
 def _is_opened(kind: type, is_given: bool) -> bool:

@@ -44,8 +44,9 @@ from resilient.core.checks.liveness import (
 from resilient.core.data.variables import Writes
 from resilient.core.imports import is_of_framework, is_script_module, may_be_edited
 from resilient.core.protocol.startup import read_settings
-from resilient.core.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
+from resilient.core.state.objects.marks import MAX_OPENED, glance_at, items_of, module_parts
 from resilient.core.state.objects.plain import State
+from resilient.core.state.objects.reach import is_imported
 from resilient.core.state.objects.values import is_generator
 from resilient.core.state.objects.walk import (
     ATOMS,
@@ -69,7 +70,6 @@ from resilient.ext.script_checks.carried.helpers import (
 from resilient.ext.script_checks.carried.positions import LoopPositions
 from resilient.ext.script_checks.carried.restored import RestoredObjects
 from resilient.ext.script_checks.carried.tails import tail_after
-from resilient.ext.script_checks.unsaved.variables import is_container_of_library
 
 _DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace, Namespace)
 
@@ -224,7 +224,7 @@ class CarriedVariables:
                 what = "fills it with values that may differ the next time"
                 self._findings.suspect(name, place, what, Correction.PROTECT)
             targets = sorted(stored(loop.target) if isinstance(loop, ast.For) else ())
-            self._turn += repr([glance_at(values.get(name), depth=0) for name in targets])
+            self._turn += repr([glance_at(values.get(name)) for name in targets])
 
     def _differs(self, name: str, loop: Loop, mark: Any, part: str = "") -> bool:
         """Return whether the mark of a variable was another one at the last step. If an outer loop
@@ -491,7 +491,7 @@ class CarriedVariables:
         """Return whether the source changes an object, and not only a protected part of it."""
         parts: dict[Any, Any] = value if type(value) is dict else attributes_of(value)
         if type(value) in (list, tuple):
-            parts = dict(enumerate(value[:MAX_COMPARED]))
+            parts = dict(enumerate(value[:MAX_OPENED]))
         if (writes := self._harmless.get(id(value))) and all(writes.values()):
             return False
         updated = (keys for first, *keys in filter(None, self._updated[loop]) if first == name)
@@ -520,7 +520,7 @@ class CarriedVariables:
         if self._is_stepped(name, value, loop) and self._has_protected_list(value):
             what = "steps it, and it may have more state than its protected parts"
             self._findings.suspect(name, place, what, Correction.PROTECT)
-        elif self._is_changed(name, value, loop) and not is_container_of_library(name, value):
+        elif self._is_changed(name, value, loop) and not is_imported(name, value):
             correction = Correction.CREATE_EARLY if name in self._made_late else Correction.PROTECT
             is_iterator = hasattr(type(value), "__next__")
             self._findings.note(
@@ -552,7 +552,7 @@ class CarriedVariables:
         elif self._is_open(value) and (kind is State or self._is_written(name, value, loop)):
             return True
         elif self._is_stepped(name, value, loop):
-            mark = glance_at(value, lambda part: id(part) not in self._ids, depth=6)
+            mark = glance_at(value)
         else:
             mark = self._glance_at(value, writes)
         return self._differs(name, loop, mark)
@@ -563,10 +563,10 @@ class CarriedVariables:
         has_parts = type(value) is dict or not issubclass(
             type(value), (Tensor, *CONTAINERS, ndarray)
         )
-        if not (has_parts and self._is_open(value)) or len(parts) > MAX_COMPARED:
-            return glance_at(value, self._is_open)
+        if not (has_parts and self._is_open(value)) or len(parts) > MAX_OPENED:
+            return glance_at(value)
         return [
-            glance_at(part, self._is_open)
+            glance_at(part)
             for key, part in parts.items()
             if not (is_harmless.get(key) or key in self._positions or _is_output(part))
             if not self._loses_nothing(value, key, part)

@@ -1,4 +1,4 @@
-"""Each attribute of a module, a callback or a plain object is restored, or is suspected."""
+"""Each attribute of a module, a callback or a plain object that changes is restored."""
 
 import enum
 import http
@@ -47,14 +47,6 @@ class Rank:
         """Restore a step of a rank that was killed."""
         self.state.restore(committed(old.state, step), old.state.records.find(Version(step)))
         self.state.settle(None)
-        self.state.fields.watchers[0].restored()
-
-    def interrupt(self) -> None:
-        commit(self.state, 5)
-        self.state.fields.detach(resets=True)
-
-    def names(self, suspects: list[str]) -> list[str]:
-        return [path.removeprefix(f"{self.path}.") for path in suspects]
 
 
 def deep(value):
@@ -87,7 +79,7 @@ CHANGES = {  # the first value, its change, and how to read it
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", HOLDERS)
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_is_restored(kind, change, suspects):
+def test_a_change_is_restored(kind, change):
     make, write, read = CHANGES[change]
     for name in ("value", "_value", "cached"):
         old, new = Rank(kind, **{name: make()}), Rank(kind, **{name: (first := make())})
@@ -97,7 +89,6 @@ def test_a_change_is_restored(kind, change, suspects):
         new.take_over(old)
         assert read(getattr(new.holder, name)) == read(after) != read(make())
         assert (getattr(new.holder, name) is first) == (after is before)
-        assert not suspects
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
@@ -128,26 +119,13 @@ def test_only_the_changed_options_return(kind):
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
-@pytest.mark.parametrize("moment", ["fault", "comparison"])
-def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch, suspects):
-    rank = Rank(kind, data=numpy.zeros(1 << 22), same=numpy.zeros(1 << 22))
-    with monkeypatch.context() as patches:
-        patches.setattr(marks, "_content_of", None)
-        commit(rank.state, 5)
-        rank.holder.data[7] = 1
-        commit(rank.state, 6)
-    rank.state.fields.detach(resets=True) if moment == "fault" else commit(rank.state, 8)
-    assert rank.names(suspects) == ["data"]
-
-
-@pytest.mark.parametrize("kind", HOLDERS)
-def test_large_data_is_suspected_if_its_rank_has_died_before_it_could_look(kind, suspects):
-    Rank(kind, data=numpy.zeros(1 << 22)).interrupt()
-    assert not suspects
-    old, new = (Rank(kind, data=numpy.zeros(1 << 22)) for _ in range(2))
-    old.holder.data[7] = 1
+@pytest.mark.parametrize("write", ["one element", "all through .data"])
+def test_a_write_to_a_tensor_that_is_not_read_whole_is_restored(kind, write, monkeypatch):
+    monkeypatch.setattr(marks.fingerprints, "__defaults__", (1 << 12,))
+    old, new = (Rank(kind, data=torch.zeros(1 << 16)) for _ in range(2))
+    old.holder.data.__setitem__(700, 1) if write == "one element" else old.holder.data.data.add_(1)
     new.take_over(old)
-    assert new.names(suspects) == ["data"]
+    assert new.holder.data[700] == 1
 
 
 class Scripted(nn.Linear):
@@ -179,40 +157,47 @@ def test_the_attributes_of_torchscript_and_of_a_wrapper_are_restored():
     assert not scripted.training
 
 
-def test_what_no_mark_can_see_is_suspected_even_by_a_survivor(monkeypatch, suspects):
-    monkeypatch.setattr(marks, "MAX_COST", 1 << 20)
-    values = {"data": numpy.zeros(1 << 20), "constant": numpy.frombuffer(bytes(1 << 21))}
-    Rank("module", **values, lock=threading.Lock(), act=torch.relu).interrupt()
-    assert suspects == ["x.0.data"]
-
-
 @pytest.mark.parametrize("kind", ["module", "callback"])
-@pytest.mark.parametrize("value", [torch.tanh, nn.Linear(1, 1), iter([1]), [print]], ids=type)
-def test_what_cannot_be_copied_is_suspected_with_its_flags(kind, value, suspects):
-    old, new = (Rank(kind, helper=None, _is_ready=False, count=0) for _ in range(2))
+@pytest.mark.parametrize("value", [lambda: 0, nn.Linear(1, 1), iter([1]), [print]], ids=type)
+def test_what_cannot_be_copied_is_left_out_with_its_flags(kind, value):
+    old, new = (Rank(kind, helper=None, _is_ready=False, _count=0) for _ in range(2))
     commit(old.state, 1)
-    vars(old.holder).update(helper=value, _is_ready=True, count=1)
+    vars(old.holder).update(helper=value, _is_ready=True, _count=1)
     commit(old.state, 2)
     new.take_over(old)
-    assert new.names(suspects) == ["_is_ready", "helper"]
-    assert (new.holder.helper, new.holder._is_ready, new.holder.count) == (None, False, 1)
+    assert (new.holder.helper, new.holder._is_ready, new.holder._count) == (None, False, 1)
 
 
-def test_a_flag_for_a_hook_is_not_restored(suspects):
+def test_a_flag_for_a_hook_is_not_restored():
     old, new = Rank("module", _is_hooked=False), Rank("module", _is_hooked=False)
     commit(old.state, 1)
     old.holder.register_forward_hook(lambda *_: None)
     old.holder._is_hooked = True
     new.take_over(old)
-    assert new.names(suspects) == ["<hooks>", "_is_hooked"] and not new.holder._is_hooked
+    assert not new.holder._is_hooked
 
 
-def test_a_module_keeps_no_large_attribute(suspects):
+def test_a_module_of_a_library_keeps_no_large_attribute():
     old, new = (Rank("module", table=None, cached_length=0, count=0) for _ in range(2))
     vars(old.holder).update(table=torch.ones(1 << 19), cached_length=9, count=1)
     new.take_over(old)
-    assert new.names(suspects) == ["cached_length", "table"]
     assert (new.holder.table, new.holder.cached_length, new.holder.count) == (None, 0, 1)
+
+
+def test_a_module_of_the_script_keeps_a_large_attribute_without_a_graph():
+    def change(model):
+        model.memory, model.output = torch.ones(1 << 19), model.bias.expand(1 << 19) * 2
+
+    _, new = restored(Scripted, change)
+    assert new.memory.sum() == 1 << 19 and not hasattr(new, "output")
+
+
+def test_a_function_with_a_name_is_restored():
+    def make():
+        return nn.Sequential(Scripted())
+
+    _, (new,) = restored(make, lambda old: vars(old[0]).update(act=nn.functional.gelu, of=deep))
+    assert new.act is nn.functional.gelu and new.of is deep
 
 
 @pytest.mark.parametrize(
@@ -247,14 +232,6 @@ def test_the_module_of_a_framework_has_the_limit_except_for_its_public_tensors()
     assert len(state.fields._objects["x"].read()["0.losses"]) == 300
 
 
-def test_a_step_reads_about_one_mebibyte_of_constant_arrays(monkeypatch):
-    rank = Rank("module", **{f"table{index}": numpy.zeros(1 << 16) for index in range(8)})
-    read, content_of = [], marks._content_of
-    monkeypatch.setattr(marks, "_content_of", lambda a: read.append(a.nbytes) or content_of(a))
-    commit(rank.state, 5)
-    assert sum(read) == 1 << 20
-
-
 REPEATING = {
     "expand": lambda row: row.expand(1 << 20, -1),
     "unfold": lambda row: row.unfold(0, 2048, 1),
@@ -273,29 +250,29 @@ def test_a_view_that_repeats_its_elements_is_not_expanded(name):
     assert mark.has_changed()
 
 
-def test_a_plain_object_may_have_a_helper_but_gets_no_module(suspects):
+def test_a_plain_object_may_have_a_helper_but_gets_no_module():
     rank, new = (
         Rank("plain", writer=types.SimpleNamespace(write=print, num_lines=0)) for _ in "ab"
     )
     rank.holder.writer.num_lines += 1
     new.take_over(rank, 1)
-    assert new.names(suspects) == ["writer"]
+    assert new.holder.writer.write is print
     rank.holder.values.append(nn.Linear(1, 1))
     with pytest.raises(ConfigError, match="Linear inside"):
         commit(rank.state, 2)
 
 
-def test_a_submodule_of_another_class_is_suspected(suspects):
+def test_a_submodule_of_another_class_is_new_code():
     state = attached({"model": (model := nn.Sequential(nn.Dropout()))})
     commit(state, 1)
     model[0] = nn.Identity()
     state.fields.follow_modules([])
     commit(state, 2)
-    assert suspects == ["model.0"]
+    assert state.fields.new_code() == {"model.0": model[0]}
 
 
 @pytest.mark.filterwarnings("ignore:.*weight_norm")
-def test_the_modules_of_torch_need_no_field_and_no_suspicion(suspects):
+def test_the_modules_of_torch_need_no_field():
     layers = [nn.Linear(4, 4) for _ in range(3)]
     prune.identity(layers[0], "weight")
     model = nn.Sequential(
@@ -314,8 +291,7 @@ def test_the_modules_of_torch_need_no_field_and_no_suspicion(suspects):
         snapshot = committed(state, step)
     state.restore(snapshot, state.records.find(Version(3)))
     state.settle(None)
-    state.fields.watchers[0].restored()
-    assert not suspects and state.fields._objects["model"].read() == {}
+    assert state.fields._objects["model"].read() == {}
 
 
 def test_a_step_makes_no_call_for_each_submodule():
@@ -373,7 +349,7 @@ def test_the_table_of_paths():
         "x.weights": "copied",
         "x.weights.0": "alias",
         "x.thread": "of the process",
-        "x.data": "left out",
+        "x.data": "copied",
     }
 
 

@@ -1,7 +1,6 @@
 """Optimizers that keep their state in unusual ways compute what they compute in plain torch."""
 
 import gc
-import itertools
 import threading
 import weakref
 from pathlib import Path
@@ -170,58 +169,6 @@ def test_a_helper_that_outlives_the_call_stays_in_the_state():
     helper = {"level": 0}
     enter(protected, make, ResumePoint.in_memory(2, (0,)))
     assert helper["level"] == 1 and helper["late"].tolist() == [1, 1]
-
-
-class Logbook:
-    def __init__(self):
-        self.lock, self.num_lines = threading.Lock(), 0
-
-
-class WithLeftOut(torch.optim.SGD):
-    def __init__(self, params):
-        super().__init__(params, lr=0.1)
-        self.is_ready, self.ticks = False, itertools.count()
-        self.logbook, self.unused, times = Logbook(), Logbook(), []
-        self.tick = lambda: times.append(1)
-
-    def step(self, closure=None):
-        if not self.is_ready:
-            self.lock, self.group, self.is_ready = threading.Lock(), self.param_groups[0:1], True
-        with self.lock:
-            self.logbook.num_lines += 1
-            self.tick()
-
-
-def test_what_is_not_restored_is_suspected(suspects):
-    train(protected := Protected(), *enter(protected, WithLeftOut), range(3))
-    assert suspects == ["optimizer.group", "optimizer.is_ready", "optimizer.lock"]
-    protected.state_copies()
-    protected.fields.detach(resets=True)
-    assert suspects[3:] == ["optimizer.logbook.num_lines", "optimizer.tick.times"]
-
-
-@pytest.mark.parametrize("is_survivor", [False, True])
-def test_state_that_only_state_dict_knows_is_suspected(is_survivor, suspects):
-    counts = [0]
-
-    class Outside(Counting):
-        total = 0
-
-        def step(self, closure=None):
-            Outside.total += 1
-            counts[0] += 1
-
-        @torch.no_grad()
-        def state_dict(self):
-            raise AssertionError(f"a call may do harm, and would read {KINDS}")
-
-    train(protected := Protected(), *enter(protected, Outside), range(2))
-    protected.state_copies()
-    protected.fields.detach(resets=is_survivor)
-    enter(protected, Outside, ResumePoint.in_memory(2, (0,)))
-    names = sorted(name.rpartition("Outside.")[2] for name in suspects)
-    seen = "total" if is_survivor else "optimizer.state_dict()"
-    assert names == sorted(["optimizer.step.counts", seen])
 
 
 def test_a_key_that_the_training_deletes_from_a_group_stays_deleted():

@@ -7,8 +7,9 @@ import torch
 from torch.utils.data import TensorDataset
 
 from resilient.adapter import Internals
-from tests.components.state.test_rank_state import Meter, commit
-from tests.ext.script_checks.components.test_unrestored import Call
+from resilient.core.protocol.model import Version
+from tests.components.state.objects.test_scope import Call
+from tests.components.state.test_rank_state import Meter, commit, committed
 
 framework = types.ModuleType("framework")
 SOURCE = """
@@ -27,21 +28,19 @@ def set_up(call):
     return {"x": Internals(["framework"], restored={"data": call.data})}
 
 
-def test_the_other_values_of_a_framework_are_not_watched(suspects):
-    old, new = Call(set_up), Call(set_up)
+def test_the_other_values_of_a_framework_are_not_watched():
+    old = Call(set_up)
     old.data.validation, old.data.metric = TensorDataset(old.data.samples), max
-    new.take_over(old, is_survivor=False)
-    assert new.data.metric is len and not suspects
+    assert Call(set_up, old).data.metric is len
 
 
-def test_small_values_return_and_a_late_set_up_stays(suspects):
+def test_small_values_return_and_a_late_set_up_stays():
     old, new = Call(set_up), Call(set_up)
     old.data._limit, old.data.size, old.data.inner.level, new.data.length = 2, 3, 4, 5
-    new.take_over(old)
+    new.state.restore(committed(old.state), old.state.records.find(Version(5)))
     commit(new.state, 6)
     new.state.fields.detach(resets=False)
     assert (new.data._limit, new.data.size, new.data.inner.level, new.data.length) == (2, 3, 4, 5)
-    assert not suspects
 
 
 def test_the_script_can_free_what_it_replaces():

@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
-from resilient.core.state.objects.walk import script_values_in
+from resilient.core.state.objects.walk import callbacks_of
 from resilient.frameworks.lightning.trainer import _check_strategy
 from resilient.frameworks.names import TRAINER
 from tests.components.harness import run_alone
@@ -193,7 +193,7 @@ def check_lightning(out: str) -> None:
     lightning.Trainer(max_epochs=1, **options).fit(Module(), DataLoader([2.0, 3.0]))
     assert sums == [(2, 1, False), (5, 2, False)]
     fabric = lightning.Fabric(accelerator="cpu", callbacks=[callback := object()])
-    assert script_values_in(fabric) == {"callbacks.0": callback}
+    assert callbacks_of(fabric) == [callback]
 
 
 def check_refusals(out: str) -> None:
