@@ -402,11 +402,13 @@ class Job:
     def protect(self, *unnamed: Any, **objects: Any) -> None:
         """Restore the state of these objects after a fault.
 
-        Only these objects and the global random number generators survive a fault, so pass
-        everything that changes during the training: modules, optimizers, schedulers, gradient
-        scalers, the loader, a `resilient.State`, lists, dicts, tensors, random number generators,
-        plain objects, and any object with `state_dict()` and `load_state_dict()`. Each object needs
-        a name, as in `job.protect(model=model, optimizer=optimizer, loader=loader)`. Call this
+        Pass the modules, optimizers, schedulers and gradient scalers, the loader, and a
+        `resilient.State` for the local variables that the loop carries. You may also pass lists,
+        dicts, tensors, random number generators, plain objects, and any object with `state_dict()`
+        and `load_state_dict()`. The global random number generators, and the changes of all other
+        objects that the loop can reach, are restored as well.
+
+        Each object needs a name, as in `job.protect(model=model, optimizer=optimizer)`. Call this
         method once, directly before the training loop. A value of None is ignored, as for an unused
         scaler. The modules, optimizers and schedulers inside a plain object are restored, too. An
         object that only some ranks pass belongs to the numbers of these ranks.
