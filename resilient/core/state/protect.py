@@ -196,7 +196,7 @@ class Protected:
         self.replicas.check_restored(restoration)
         for extension in extensions:
             extension.restored(resume_point)
-        self.memory.copy_restored(resumption.needed)
+        self.memory.copy_restored(resumption.needed, restoration.old_size)
         self.replicas.compare_owners()
         return resume_point.step
 

@@ -296,6 +296,11 @@ class Restoration:
         return (has_mesh or self._place.is_flat) and not self.is_divided_alike
 
     @property
+    def old_size(self) -> int:
+        """The number of ranks that have made the state, after `load`."""
+        return self._old.world_size
+
+    @property
     def heirs(self) -> dict[int, int]:
         """The result of `heirs_of`, after `load`. It applies only on another number of ranks."""
         return heirs_of(self._old.owners, self._place.owners)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from resilient.core.protocol.model import ResumePoint
+from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.setbacks import CopyInterval
 from resilient.core.state.copies.part_files import estimate_bytes
 from resilient.core.state.copies.schedule import Readiness
@@ -66,18 +66,30 @@ class MemorySaver:
         self.step, self._begun = -1, set()
         self._is_replaced = self._is_restoring = False
 
-    def copy_restored(self, needed: ResumePoint | None) -> None:
-        """Make a memory checkpoint now if a single fault would lose a shard. Collective.
+    def copy_restored(self, needed: ResumePoint | None, old_size: int) -> None:
+        """Make a memory checkpoint now if a single fault would lose a shard, or if the job has
+        another size. Otherwise a stop could write the older copy with the records of the new ranks.
+        Collective.
 
         Args:
             needed: see `MemoryCheckpoints.keep_best`.
+            old_size: the number of ranks that have made the restored state.
         """
-        checkpoints, placement = self._checkpoints, self._live.placement
-        if placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
-            of_all = partial(gather, group=self._context.group())
-            checkpoints.keep_best(of_all, needed, placement.sharding_id)
+        checkpoints, placement, context = self._checkpoints, self._live.placement, self._context
+        if checkpoints is None or not checkpoints.is_on:
+            return
+        if is_sharded := placement.num_shards > 1:
+            checkpoints.keep_best(
+                partial(gather, group=context.group()), needed, placement.sharding_id
+            )
+        is_resized = has_shrunk = 0
+        if context.resume_point.kind is ResumeKind.MEMORY:  # the ranks may have read other copies
+            size = context.world_size
+            is_resized, has_shrunk = context.reduce([old_size != size, old_size > size])
+        if is_sharded or is_resized:
             self._is_restoring = True
-            self.copy(is_wanted=False)
+            # The training does not wait until a new node has reserved its memory.
+            self.copy(is_wanted=bool(is_resized), waits=bool(has_shrunk))
             self._is_restoring = False
 
     def discard(self) -> None:

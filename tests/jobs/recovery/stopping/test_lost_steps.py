@@ -3,12 +3,15 @@
 Equal bits at the end would hide a loss, so these tests compare the steps.
 """
 
+import json
 import os
 import re
+import signal
 from pathlib import Path
 
 import pytest
 
+from resilient.core.state.disk.checkpoint_files import INDEX
 from tests.jobs.recovery.harness import Launch, Run, assert_few_steps_repeated, assert_same_state
 
 pytestmark = pytest.mark.cpu_only
@@ -73,6 +76,42 @@ def test_a_stop_whose_time_runs_out_writes_the_memory_checkpoint_and_says_so(sta
     assert run.code == 75 and 10 <= (step := step_on_disk(run)) <= 18, run.text()
     assert f"step {step} is on disk" in run.stderr, run.text()
     assert step == 18 or re.search(f"; {18 - step} steps? will be repeated", run.stderr), run.text()
+
+
+STUCK_AFTER_SHRINKING = """
+import time, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.ones(600, 2), 2)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        for x in loader:
+            model(x).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            while job.world_size == 2:
+                print("stuck", flush=True)
+                time.sleep(0.1)
+                job.log()  # this raises an exception after an abort
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_stop_in_the_first_step_of_fewer_ranks_writes_their_state(launch, launcher, tmp_path):
+    """The records of the new ranks do not belong to a copy that the old ranks have made."""
+    options = f"--checkpoint-dir={tmp_path / 'disk'}", "--shutdown-timeout=12", "--replace=no"
+    script = launcher.script(STUCK_AFTER_SHRINKING)
+    job = launch(*options, "--inject=kill:rank=1,step=5", script=script, num_ranks=3)
+    job.wait_until(lambda: "stuck" in job.output(), "the first step of two ranks")
+    job.signal(signal.SIGTERM)
+    run = job.wait()
+    (index,) = tmp_path.glob(f"disk/step-*/{INDEX}")
+    assert (run.code, json.loads(index.read_text())["world_size"]) == (75, 2), run.text()
 
 
 @pytest.mark.slow
