@@ -77,7 +77,7 @@ class Checkpoints:
         wishes: each returns whether this rank wants a checkpoint soon.
         needed_step: the training waits until this step is in memory and, without room, on disk.
         must_stop: the script has called `job.stop` on this rank.
-        step: that of the newest checkpoint, or of the resume point.
+        step: that of the newest checkpoint, or of the resume point. -1: it was dropped.
         is_open: the ranks have not voted for this checkpoint yet.
         is_slow: some rank had slow steps before the newest checkpoint.
     """
@@ -130,6 +130,7 @@ class Checkpoints:
         is_wished = self._votes.is_flagged if self._place.has_peers else self.has_wish()
         return (
             is_wished
+            or self.step < 0
             or step <= max(point.step + FIRST_STEPS, self._protected.context.first_public_step)
             or step in (point.report_step, self.needed_step)
             or step in self._near_fault
@@ -279,6 +280,15 @@ class Checkpoints:
             self._context.client.paused_generation = generation = self._place.generation
             self._context.client.abort(generation)
             self._context.check(generation)
+
+    def drop_open(self) -> None:
+        """Let the next step have a checkpoint instead of the open one, which lacks the changes of
+        a section. A rank whose section has failed must not wait for the others to take it again."""
+        if self.is_open:
+            self.step, self.is_open = -1, False
+            self._memory.discard()
+            if self.disk is not None:
+                self.disk.postpone()
 
     def stop_if_due(self) -> None:
         """Carry out `job.stop` or the exit of a signal handler, if the newest step is safe."""

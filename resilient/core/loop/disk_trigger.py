@@ -115,6 +115,10 @@ class DiskTrigger:
                 cost_ns = turn.cost_ns + time.monotonic_ns() - began_ns
                 self._timer.note(turn._replace(cost_ns=cost_ns))
 
+    def postpone(self) -> None:
+        """Write the next checkpoint instead of the one that `begin` has prepared."""
+        self._is_open, self._is_overdue = False, self._is_overdue or self._is_open
+
     def _write_if_due(self, step: int) -> None:
         """Begin to write the step if it is time, or if the newest one that was due is missing."""
         self._considered_step, newest_due = step, self._options.newest_regular(step)

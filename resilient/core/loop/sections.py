@@ -106,8 +106,8 @@ class Section(AbstractContextManager["Section"]):
     def end(self, *, keeps_random: bool = False, place: VotePlace = VotePlace.SECTION) -> None:
         """Wait until all ranks have ended the section, and add its changes to the step. Collective.
 
-        If the section has failed on some rank, and the script has handled the error, the changes
-        belong to the next step.
+        If the section has failed on some rank, and the script has handled the error, only a
+        later checkpoint has the changes.
 
         Args:
             keeps_random: the random numbers that the section has drawn count for the training.

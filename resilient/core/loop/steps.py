@@ -650,12 +650,16 @@ class Steps:
                 yield
             return
         num_before = self._live.num_sections
-        with self.sections.after_step(name, timeout_s):
-            yield
-        # The script may not call `job.commit` any more in this step. A rank whose section has
-        # failed does not come here.
-        is_complete = self._live.num_sections > num_before
-        if is_complete and not self.has_loaders and self.checkpoints.step != self._context.step:
+        try:
+            with self.sections.after_step(name, timeout_s):
+                yield
+        except Exception:  # the script may handle it
+            self.checkpoints.drop_open()
+            raise
+        if self._live.num_sections == num_before:  # the section has failed on another rank
+            self.checkpoints.drop_open()
+        elif not self.has_loaders and self.checkpoints.step != self._context.step:
+            # The script may not call `job.commit` any more in this step.
             self._take_checkpoint_if_due(is_open=True)
 
     def _follows_step(self, site: CallSite) -> bool:

@@ -103,6 +103,40 @@ def test_each_section_of_a_loop_without_a_loader_counts_once(launch, shared_scri
     assert run.stdout.splitlines() == [str(expected)] * 2, run.text()
 
 
+FAILED_SECTION = """
+import contextlib, os, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 8:
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if (job.step, job.generation, job.rank) == (5, 0, 1):
+            os.kill(os.getpid(), 9)
+        job.commit()
+        if job.step == 5:
+            with contextlib.suppress(OSError), job.section("upload"):
+                optimizer.param_groups[0]["lr"] /= 2
+                if job.rank:
+                    raise OSError
+    print(f"{optimizer.param_groups[0]['lr']}\\n", end="")
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_no_checkpoint_lacks_the_changes_of_a_section_that_has_failed(launch, launcher, tmp_path):
+    options = "--commits=all", f"--checkpoint-dir={tmp_path / 'saved'}", "--checkpoint-every=5"
+    run = launch(*options, script=launcher.script(FAILED_SECTION), num_ranks=2).wait()
+    assert (run.code, run.stdout) == (0, "0.5\n" * 2), run.text()
+    assert not (tmp_path / "saved/step-00000005").exists(), run.text()
+
+
 @pytest.mark.slow
 def test_a_bug_after_the_commit_ends_the_job_although_a_checkpoint_is_due(
     launch, shared_script, tmp_path
