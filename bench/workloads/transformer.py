@@ -91,7 +91,7 @@ class Kills:
             save()
             dist.barrier()  # the checkpoint is complete
         if dist.get_rank() == dist.get_world_size() - 1:
-            # A clock in a variable would be unprotected state, and each recovery would be verified.
+            # A clock in a variable would be unprotected state.
             own = [its for its in logged_events(args.out) if its.pid == os.getpid()]
             *_, before, last, _ = (its.time_s for its in own if its.point == "batch")
             step_s = last - before

@@ -125,6 +125,8 @@ class Epochs(Replicated, StepHooks):
         has_ended_pass: a loop over a protected loader has come to its end in the current epoch.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
             there the first time.
+        repeated_rates: see `ScriptChanges.compare_rates`. Both are empty unless this code has run
+            again in this call.
         shown_step: the value of `job.step` while a kept loader reads an earlier batch again.
         at_skipped_loop: is called in place of a loop that has ended before this call. It may raise
             `AlreadyReturned`.
@@ -148,6 +150,7 @@ class Epochs(Replicated, StepHooks):
         self.first_positions: dict[str, int] = {}
         self._forbidden: tuple[str, int] | None = None  # see `forbid_training`
         self.repeated_step: int | None = None
+        self.repeated_rates: tuple[settings.Settings, settings.Settings] = {}, {}
         self.shown_step: int | None = None
         self.at_skipped_loop: Callable[[], None] = lambda: None
         self._context, self._generation_context, self._steps = context, generation_context, steps
@@ -522,6 +525,7 @@ class Epochs(Replicated, StepHooks):
             start = replace(start, generators=drawn, rates=self._changes.read_rates(start))
             self._rank_state.epoch_start = start
         elif not self._steps.has_stepped:  # the restored state has the changes of this code
+            self.repeated_rates = self._changes.compare_rates(start)
             # Another rate is a new setting, unless it may follow from the newer model or step.
             if self._generation_context.resume_point.is_start:
                 rates = self._changes.read_rates(start, keeps_new=not self._has_used_progress)

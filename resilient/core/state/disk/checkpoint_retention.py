@@ -33,7 +33,7 @@ from resilient.core.state.disk.checkpoint_files import FOLDER, INDEX, read_index
 from resilient.errors import CheckpointError, UnsupportedFormat
 
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
-_NEXT_STEP = re.compile(r"\.after-step-(\d{8,})")
+_NEXT_STEP = re.compile(r"\.after-step-(\d{8,})")  # see `next_step_name`
 _REMOVING = ".removing-"
 
 _MAX_NUM_IDLE, _NUM_SAMPLED = 8, 4
@@ -103,13 +103,6 @@ def prune(directory: Location, keep: int, keep_every: int = 0) -> None:
     left = {folder.step for folder in folders_in(directory)}
     steps = [step for step in steps if step in left]
     sweep([step for step in steps[keep:] if not keep_every or step % keep_every], remove_superseded)
-    _remove_next_steps(place_of(directory), before=min(steps[:keep], default=0))
-
-
-def _remove_next_steps(place: Place, before: int) -> None:
-    """Remove the files of `next_step_name` for the checkpoints that no recovery returns to."""
-    matches = filter(None, map(_NEXT_STEP.fullmatch, place.names()))
-    place.remove(*(match[0] for match in matches if int(match[1]) < before))
 
 
 def remove_replaced(directory: Location, step: int) -> None:
@@ -161,6 +154,9 @@ def clear(directory: Location, last: tuple[float, float], *, is_complete: bool =
 
     names = place.names()
     place.remove(*(name for name in names if is_old(_LEFT_RECORD.fullmatch(name))))
+    if is_complete:  # no recovery returns to an older checkpoint, unless this one is damaged
+        matches = filter(None, map(_NEXT_STEP.fullmatch, names))
+        place.remove(*(match[0] for match in matches if int(match[1]) < last[0]))
     hidden, visible = list[Folder](), list[Folder]()
     for name in sorted(names, reverse=True):
         if name.startswith(_REMOVING):

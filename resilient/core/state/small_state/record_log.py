@@ -95,9 +95,10 @@ class RecordLog:
             kept = {*self.in_process, *(image.label.version for image in store.records())}
             self._sender.send(label, record.rank, data, kept)
 
-    def amend(self, next_step: bytes) -> None:
-        """Store the newest record again, with another `RankRecord.next_step`."""
-        self.store(self._label, replace(self.checkpoint, next_step=next_step))
+    def amend(self, step: int, next_step: bytes) -> None:
+        """Store the record of this step again with another `next_step`, if it is the newest one."""
+        if step == self._label.step:
+            self.store(self._label, replace(self.checkpoint, next_step=next_step))
 
     def send_to(self, sender: RecordSender) -> None:
         """Send the records to the next node, until `end_sending`."""

@@ -64,11 +64,17 @@ class ScriptChanges:
             self.new_settings = kept | new
         return dict(now.items() - first.items())
 
-    def describe_dropped_rates(self, start: EpochStart) -> list[str]:
-        """Return in words the changed hyperparameters that `read_rates` has not kept."""
+    def compare_rates(self, start: EpochStart) -> tuple[settings.Settings, settings.Settings]:
+        """Return the hyperparameters after the first run of the code before the batches, and those
+        after its repetition."""
         assert self._live.registry is not None
         before = settings.settings_of(load(start.schedules), with_schedulers=False) | start.rates
         now = settings.settings_of(self._live.registry.read_schedules(), with_schedulers=False)
+        return before, now
+
+    def describe_dropped_rates(self, start: EpochStart) -> list[str]:
+        """Return in words the changed hyperparameters that `read_rates` has not kept."""
+        before, now = self.compare_rates(start)
         dropped = settings.changed(before | (self.new_settings or {}), now)
         return settings.describe(before, dropped)
 

@@ -26,7 +26,6 @@ import os
 import sys
 import threading
 from collections import deque
-from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -59,6 +58,7 @@ from resilient.ext.script_checks.first_step.readings import (
     read_settings,
     wait_for,
 )
+from resilient.ext.script_checks.first_step.sizes import RatesOnNewSize
 from resilient.ext.script_checks.messages import StepRepetition, StepRepetitionPrecautions
 from resilient.ext.updates.loading import CODE
 from resilient.notices import warn
@@ -97,13 +97,11 @@ class FirstSteps(CallExtension):
         self._call, self._context, self._steps = call, call.context, call.steps
         self._place, self._protected = call.generation_context, call.context.protected
         self._optimizers: dict[str, Optimizer] = {}
-        self._scheduled: list[str] = []  # the optimizers whose rates follow from restored state
         self._script = self._device = ""
         self._is_new_process = not _has_trained
         self._inconclusive = frozenset[str]()
-        # The notes of the resume point, and the rates in it. None after the first step.
-        self._restored: CheckpointNotes | None = None
-        self._restored_rates: Settings = {}
+        self._restored: CheckpointNotes | None = None  # of the resume point, until its first step
+        self._new_size: RatesOnNewSize | None = None
         # The first step after the newest checkpoint, until its values are stored.
         self._readings: StepReadings | None = None
         self._verdict: Verdict | None = None
@@ -114,7 +112,6 @@ class FirstSteps(CallExtension):
         global _has_trained
         _has_trained, device, point = True, self._call.device, self._place.resume_point
         self._optimizers = {k: one for k, one in objects.items() if isinstance(one, Optimizer)}
-        self._scheduled = _with_restored_schedule(self._optimizers, objects)
         arguments = [word for word in sys.argv[1:] if _is_setting(word)]
         self._script = f"{CODE.digest} {digest_of(ascii(arguments).encode())}"
         self._device = f"{_kind_of(device)} {torch.__version__}"
@@ -126,9 +123,9 @@ class FirstSteps(CallExtension):
             self._inconclusive = notes.inconclusive
         if point.kind is ResumeKind.DURABLE and (original := self._read_file(notes)):
             self._restored = replace(notes, original=original)
-            self._protected.records.amend(encode(self._restored))  # for a further repetition
-        if notes.mesh != self._place.sizes:
-            self._restored_rates = wait_for(read_settings(self._optimizers, only_rates=True))
+            self._protected.records.amend(point.step, encode(self._restored))  # for a repetition
+        if notes.code == CODE.digest and notes.mesh != (mesh := self._place.sizes):
+            self._new_size = RatesOnNewSize(notes, mesh, self._optimizers, objects.values())
         self._begin_readings()
 
     # ------------------------------------------------------------ the hooks of the steps
@@ -169,7 +166,7 @@ class FirstSteps(CallExtension):
     def close(self) -> None:
         """Keep what a survivor has seen of the interrupted step, if its values are right."""
         readings, verdict, self._verdict = self._readings, self._verdict, None
-        self._optimizers = {}
+        self._optimizers, self._new_size = {}, None
         if readings is None:
             return
         readings.end_losses()
@@ -244,7 +241,7 @@ class FirstSteps(CallExtension):
 
     def _amend(self, original: Original | None) -> None:
         notes = replace(self._notes, original=original, inconclusive=self._inconclusive)
-        self._protected.records.amend(encode(notes))
+        self._protected.records.amend(self._step, encode(notes))
 
     def _write_file(self, own: Original | None) -> None:
         if own is not None and self._place.rank:
@@ -309,24 +306,27 @@ class FirstSteps(CallExtension):
         assert readings is not None
         mesh = original.mesh if original else notes.mesh
         is_resized = mesh != self._place.sizes
-        values: Any
         if kind == LOSSES:
-            values = [reading.wait() for reading in readings.losses]
             before = original.losses if original and self._has_same_inputs(original) else ()
-            pair = originals.differing_loss(before, values, readings.tolerance)
-            text = pair and f"the loss of rank {rank} is {pair[1]:.7g} and was {pair[0]:.7g}"
+            losses = [reading.wait() for reading in readings.losses]
+            pair = originals.differing_loss(before, losses, readings.tolerance)
+            changes, values = {f"the loss of rank {rank}": pair} if pair else {}, encode(losses)
             has_original = bool(before)
         else:
-            values = wait_for(readings.settings if kind == SETTINGS else readings.rates)
-            if original and (settings := original.settings if kind == SETTINGS else original.rates):
-                has_original, found = True, originals.differing_settings(settings, values)
-            else:
-                has_original, found = False, self._scaled_rates(notes, kind, values)
+            at_optimizer = wait_for(readings.settings)
+            now = at_optimizer if kind == SETTINGS else wait_for(readings.rates)
+            old = {} if not original else original.settings if kind == SETTINGS else original.rates
+            changes, has_original = originals.differing_settings(old, now), bool(old)
+            if is_resized and (new_size := self._new_size) is not None:
+                changes |= new_size.before_batches(*self._call.epochs.repeated_rates)
+                if not has_original:
+                    changes |= new_size.in_step(now, at_optimizer if kind == RATES else None)
             if is_resized:
-                found = {k: v for k, v in found.items() if not _is_handled(k)}
-            text = next((f"{k} is {values[k]:.7g} and was {v:.7g}" for k, v in found.items()), "")
+                changes = {name: pair for name, pair in changes.items() if not _is_handled(name)}
+            values = encode(changes)
+        texts = (f"{name} is {new:.7g} and was {was:.7g}" for name, (was, new) in changes.items())
         is_inconclusive = kind in self._inconclusive and not is_resized
-        return _Report(digest_of(encode(values)), has_original, text or "", is_inconclusive, mesh)
+        return _Report(digest_of(values), has_original, next(texts, ""), is_inconclusive, mesh)
 
     def _usable(self, original: Original | None) -> Original | None:
         """Return the original, unless the step may rightly differ from it."""
@@ -347,25 +347,6 @@ class FirstSteps(CallExtension):
         another one, and compares the gradients itself."""
         is_same_place = (original.device, original.mesh) == (self._device, self._place.sizes)
         return is_same_place and not self._protected.context.verify_every
-
-    def _scaled_rates(self, notes: CheckpointNotes, kind: str, values: Settings) -> Settings:
-        """Return the last value of each rate that the script has scaled with the new size."""
-        old, new = notes.mesh, self._place.sizes
-        if old == new or notes.code != CODE.digest:
-            return {}
-        assert self._readings is not None
-        # The script has set only the rates that differ from those with which it began.
-        began = self._restored_rates if kind == SETTINGS else wait_for(self._readings.settings)
-        rates = {
-            name: rate
-            for name, rate in values.items()
-            if name in self._restored_rates and rate != began.get(name)
-            if not suspicions.is_covered(name, self._scheduled)
-        }
-        earlier = [self._restored_rates | some for some in notes.last_rates]
-        earlier += [began] * (kind == RATES)
-        ratios = math.prod(new) / math.prod(old), new[1] / old[1]
-        return originals.scaled_rates(earlier, rates, ratios)
 
     def _conclude(self, report: _Report) -> None:
         """Act on a difference that two repetitions have shown. Collective."""
@@ -415,17 +396,6 @@ def _is_setting(argument: str) -> bool:
 
 def _is_handled(name: str) -> bool:
     return suspicions.is_covered(name, suspicions.handled)
-
-
-def _with_restored_schedule(optimizers: Objects, objects: Objects) -> Collection[str]:
-    """Return the optimizers whose protected scheduler calls no function of the script."""
-    driven = [
-        vars(value).get("optimizer")
-        for value in objects.values()
-        if isinstance(value, torch.optim.lr_scheduler.LRScheduler)
-        if not hasattr(value, "lr_lambdas")
-    ]
-    return [name for name, optimizer in optimizers.items() if optimizer in driven]
 
 
 def _kind_of(device: torch.device) -> str:

@@ -1,20 +1,20 @@
 """What the job keeps of the first step after a checkpoint, and the rules for comparing with it."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec import Struct
 
 Settings = dict[str, float]
 """Numbers in the parameter groups, by names such as "optimizer.param_groups.0.lr"."""
 
+Changes = dict[str, tuple[float, float]]
+"""The old and the new value of some settings."""
+
 SETTINGS_TOLERANCE = 1e-6
 """The relative change of a setting that another library of mathematical functions may explain."""
 
 _SMALL_LOSS = 1e-3  # below this, a loss may be the sum of larger terms that cancel out
-_POWERS = 1, 0.5, -0.5, -1  # of the number of ranks, in the usual rules for the learning rate
-_POWER_TOLERANCE = 0.1
-_MAX_ACCELERATION = 1.5  # of a smooth schedule, from one step to the next
 
 
 class Original(Struct, frozen=True):
@@ -90,37 +90,11 @@ def differing_loss(
     return next(pair for pair in zip(original, repeated, strict=False) if not is_same(*pair))
 
 
-def differing_settings(original: Settings, repeated: Settings) -> dict[str, float]:
-    """Return the original value of each setting that has another one in the repetition."""
+def differing_settings(original: Settings, repeated: Settings) -> Changes:
+    """Return the settings that have another value in the repetition."""
     return {
-        name: value
+        name: (value, repeated[name])
         for name, value in original.items()
         if math.isfinite(value)
         and not math.isclose(value, repeated.get(name, value), rel_tol=SETTINGS_TOLERANCE)
     }
-
-
-def scaled_rates(
-    earlier: Sequence[Mapping[str, float]], rates: Settings, size_ratios: Sequence[float]
-) -> dict[str, float]:
-    """Return the last value of each learning rate that has jumped as the size of the job has.
-
-    A planned resize or a stop comes before the next step, so the old size has left no original. But
-    a schedule continues at its pace, or jumps by a factor that does not follow from the size.
-
-    Args:
-        earlier: the rates so far, oldest first.
-        size_ratios: the new size divided by the old one, in ranks and in replicas.
-    """
-    jumps = [power * math.log(ratio) for ratio in size_ratios if ratio != 1 for power in _POWERS]
-    found = {}
-    for name, rate in rates.items():
-        if not (known := [some[name] for some in earlier if name in some][-2:]):
-            continue
-        last, pace = known[-1], known[-1] - known[0]
-        if rate <= 0 or rate == last or (pace and 0 < (rate - last) / pace < _MAX_ACCELERATION):
-            continue
-        seen = [math.log(rate / expected) for expected in (last, last + pace) if expected > 0]
-        if any(abs(one / jump - 1) < _POWER_TOLERANCE for one in seen for jump in jumps):
-            found[name] = last
-    return found

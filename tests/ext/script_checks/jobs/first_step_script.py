@@ -38,9 +38,12 @@ def main(job, args: argparse.Namespace) -> None:
     rates = torch.linspace(0.02, 0.01, NUM_STEPS + 1).mul(size).tolist()
     is_lambda = args.rate == "lambda"
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: size) if is_lambda else None
+    model = torch.compile(model, backend="aot_eager") if args.compile else model
     job.mark_handled(*os.environ.get("HANDLED", "").split())
     job.protect(model=model, optimizer=optimizer, loader=loader, scheduler=scheduler)
     for _ in job.epochs(1):
+        if args.rate == "epoch":
+            optimizer.param_groups[0]["lr"] = 0.01 * size
         for x in loader:
             if args.rate in ("array", "cured"):
                 optimizer.param_groups[0]["lr"] = rates[job.step]
@@ -63,6 +66,7 @@ if __name__ == "__main__":
     parser.add_argument("--lost", action="store_true")
     parser.add_argument("--noisy", action="store_true")
     parser.add_argument("--fsdp", action="store_true")
-    parser.add_argument("--rate", choices=("array", "lambda", "cured"))
+    parser.add_argument("--compile", action="store_true")
+    parser.add_argument("--rate", choices=("array", "lambda", "epoch", "cured"))
     parser.add_argument("--stop", type=int)
     main(parser.parse_args())

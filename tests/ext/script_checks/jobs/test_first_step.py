@@ -10,6 +10,7 @@ from resilient.core.protocol.storage import next_step_name
 from resilient.core.state.disk.checkpoint_catalog import steps_in
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch, Run
+from tests.support.forms import slow
 
 SCRIPT = Path(__file__).with_name("first_step_script.py")
 KILL = "--memory-checkpoint-every=4 --inject=kill:rank=1,step=14"
@@ -37,7 +38,7 @@ def files_of(directory: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.any_device
-@pytest.mark.parametrize("layout", ["", pytest.param("--fsdp", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("layout", ["", slow("--fsdp"), slow("--compile")])
 def test_a_lost_value_ends_each_start_until_it_is_handled(launcher, tmp_path, layout):
     options, arguments = f"--checkpoint-dir={tmp_path / 'saved'}", f"--lost {layout}"
     run = start(launcher, f"{options} {KILL}", arguments).wait()
@@ -86,7 +87,7 @@ def test_the_original_reaches_a_node_that_has_only_the_copies(launcher, tmp_path
 
 
 @pytest.mark.parametrize(
-    ("rate", "last"), [("array", 0.0208), pytest.param("lambda", 0.02, marks=pytest.mark.slow)]
+    ("rate", "last"), [("array", 0.0208), slow("lambda", 0.02), slow("epoch", 0.02)]
 )
 def test_a_rate_from_the_world_size_keeps_the_size(launcher, rate, last):
     run = start(launcher, f"{KILL} --replace=no", f"--rate={rate}").wait()

@@ -4,7 +4,8 @@ import math
 
 import pytest
 
-from resilient.ext.script_checks.first_step.originals import differing_loss, scaled_rates
+from resilient.ext.script_checks.first_step.originals import differing_loss
+from resilient.ext.script_checks.first_step.sizes import scaled_rates
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,7 @@ def test_the_exit_code_says_that_the_last_step_is_not_on_disk(launch, disk, is_s
     options = (f"--checkpoint-dir={disk}/c", "--checkpoint-every=8", "--spares=0")
     limit = "--shutdown-timeout=3" if is_stopped else "--last-write-timeout=1"
     job = at_gate(launch, *options, limit, num_ranks=1)
-    only_one = {".claims", ".lock", "step-00000008"}
+    only_one = {".claims", ".lock", "step-00000008", ".after-step-00000008"}
     job.wait_until(lambda: {*os.listdir(disk / "c")} == only_one, "a checkpoint")
     fill(disk)
     if is_stopped:

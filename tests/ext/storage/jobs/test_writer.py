@@ -67,7 +67,8 @@ def test_a_checkpoint_is_completed_after_all_ranks_have_died(launch, unbroken, t
     assert not list(scan(directory))
     os.kill(writer, signum)
     run = job.wait()
-    assert run.code == 70 and os.listdir(directory) == ["step-00000012"], run.text()
+    names = {*os.listdir(directory)} - {".after-step-00000012"}
+    assert run.code == 70 and names == {"step-00000012"}, run.text()
     assert "start continues from step 12" in run.stderr, run.text()
     assert ("writer has died" in run.stderr) == (signum == signal.SIGKILL)
     run = launch(f"--checkpoint-dir={directory}", num_ranks=2).wait()

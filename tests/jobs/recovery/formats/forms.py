@@ -27,6 +27,7 @@ STORED_TYPES = {
     "core.data.reader": ["PassLog", "_Bookmark"],
     "ext.trainings.sequence": ["_ResultFile", "_LastCall"],
     "ext.trainings.early_return": ["_Returned"],
+    "ext.script_checks.first_step.originals": ["CheckpointNotes", "StoredOriginals"],
     "ext.nan.messages": ["Spike"],
 }
 """The types that are encoded as a whole, by their modules. The types inside them count, too."""

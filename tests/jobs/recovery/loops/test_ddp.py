@@ -61,8 +61,7 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, tmp
     dies = ("--die=0@0", "--die=1@2", "--die=2@validation")
     run = launch(*faults, script=SCRIPT, arguments=(*arguments, *dies), num_ranks=RANKS).wait()
     assert run.code == 0 and len(re.findall(r"step \d+: rank . died", run.stderr)) == 4, run.text()
-    # An odd number of batches leaves gradients for the next epoch, so the recoveries are verified.
-    assert (run.generations == 5) == ("--accumulate=2" not in arguments), run.text()
+    assert run.generations == 5, run.text()
     assert "  warm_up.step()" in run.stderr, run.text()  # torch warns of a wrong order
     assert "  decay.step()" not in run.stderr, run.text()  # this order is right
     assert_same_state(run, expected)
