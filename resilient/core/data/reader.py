@@ -72,6 +72,9 @@ _MIN_CHANGES, _MAX_RECENT_BYTES = 2 + 2 * NUM_VERIFIED, 2 << 20  # for the newes
 _MAX_EARLIER_BYTES, _MAX_PASSES = 64 << 10, 512
 _CLOSE_WAIT_S, _EXIT_WAIT_S = 1.0, 60.0
 
+_FROM_SETUP = {"(first).setup": b""}
+"""Is among the seeds if `Variables.first` is from before the restore, unlike in older releases."""
+
 
 class OtherBatches(Exception):
     """A loader has not repeated its batches. The text says how it has differed."""
@@ -272,7 +275,7 @@ class LoaderReader:
         self._num_since_state = self._next_state = 0
         self._before_epoch: Values = {}  # the variables
         self._after_batches: Values = {}
-        self._seeds = self.variables.first_generators()
+        self._seeds = self.variables.first_generators() | _FROM_SETUP
         self._own: Values = {}  # what the reads of borrowed passes have changed on this rank
         self._is_borrowed = False
         self._mark: list[int] = []  # of a generator, after its newest read
@@ -658,7 +661,7 @@ class LoaderReader:
     def forget(self) -> None:
         """Begin a new log between two epochs, because other batches follow."""
         self._take_passes([])
-        self._bookmark, self._seeds = None, self.variables.first_generators()
+        self._bookmark, self._seeds = None, self.variables.first_generators() | _FROM_SETUP
 
     def forget_state(self) -> None:
         self._bookmark = None
@@ -707,6 +710,8 @@ class LoaderReader:
         Raises:
             OtherBatches: the way has failed.
         """
+        if self._seeds.keys().isdisjoint(_FROM_SETUP):
+            self.variables.first = Variables(self._loader).first
         self.variables.begin_with(self._seeds)
         first = self._first_of(way)
         parts = self.variables.parts.values()
