@@ -33,7 +33,6 @@ from torch import Tensor, nn, strided
 from resilient.core.data.contents import Hasher, is_part
 from resilient.core.data.libraries import properties_of
 from resilient.core.imports import is_script_module
-from resilient.core.state.objects import scope
 from resilient.core.state.objects.plain import Fields
 from resilient.core.state.objects.values import Converter, dump, fill, is_generator, load
 from resilient.core.state.objects.walk import is_of_runtime
@@ -95,9 +94,9 @@ class Variables:
 
     @contextmanager
     def keeping(self, protected: Collection[int]) -> Iterator[None]:
-        """Undo the changes of this block in the settings that the job restores by itself."""
+        """Undo the changes of this block in the protected settings."""
         settings = (item for item in self._owners.items() if item[0] not in self.parts)
-        paths = {path for path, one in settings if id(one) in protected or scope.is_restored(one)}
+        paths = {path for path, one in settings if id(one) in protected}
         before = self._encoded() if paths else {}
         yield
         for key, data in before.items() - (self._encoded() if paths else {}).items():
@@ -379,6 +378,7 @@ class Writes(Fields):
         missing: the changes that the restore has not brought back, until the first step.
         is_busy: returns whether a thread may be reading, so that no change is that of the script.
         is_elsewhere: returns whether the loader itself restores this attribute of this part.
+        is_restored: returns whether the job restores the content of an object in another way.
         draws_here: each read may draw from the generators, and so each record needs their states.
         is_stream: the data is read again after a fault, so its generators must not be restored.
         is_kept: its reader restores the small values.
@@ -398,6 +398,7 @@ class Writes(Fields):
         self._left: dict[str, Any] | None = {}
         self.is_busy: Callable[[], bool] = bool
         self.is_elsewhere: Callable[[Any, str], bool] = lambda part, name: False
+        self.is_restored: Callable[[Any], bool] = lambda value: False
         self.draws_here = self.is_stream = self.is_kept = self.follows_reader = False
         self._changes: Values = {}
         self.is_reading = self.was_read_directly = False
@@ -513,13 +514,21 @@ class Writes(Fields):
         was_large = key in self._first_marks and not first_data and not self.is_kept
         if data and not was_large and not (self.is_stream and is_generator(value)):
             self._changes[key] = (_How.FILLED if value is first else _How.ASSIGNED) + data
-        elif data or not self._is_as_at_first(key):
+        elif data or not (self._is_as_at_first(key) or self._is_restored_in_place(key, value)):
             self._changes[key] = _how_large(key, value, first) + (data or hashed)
 
     def _is_with_loader(self, key: str, value: Any) -> bool:
         """Return whether the loader restores this variable itself."""
         is_drawn = is_generator(value) and self.is_kept
         return is_drawn or self.is_elsewhere(*self.watch.place_of(key))
+
+    def _is_restored_in_place(self, key: str, value: Any) -> bool:
+        """Return whether a variable still has its first object, and the job restores that. It
+        compares only a part of a large array."""
+        first = self._first_marks.get(key)
+        is_first = type(first) is tuple and first[0] == id(value)
+        is_array = isinstance(value, (Tensor, numpy.ndarray))
+        return is_first and not is_array and self.is_restored(value)
 
     def _is_as_at_first(self, key: str) -> bool:
         is_same = self.watch.marks.get(key) == self._first_marks.get(key)
@@ -641,7 +650,7 @@ class Writes(Fields):
         return {
             key: data[1:] or self.watch.marks.get(key)
             for key, data in self._changes.items()
-            if data[:1] == _How.LARGE and not scope.is_restored(self.watch.get(key))
+            if data[:1] == _How.LARGE
         }
 
     def unrepeated(self, is_handled: Callable[[str], bool]) -> list[str]:

@@ -107,6 +107,7 @@ class BatchHooks:
         self._keeps_size = generation_context.resume_point.precautions.keeps_size
         self._rank_state = context.protected.rank_state
         self.writes, self._links = Writes(), links
+        self.writes.is_restored = context.protected.fields.is_restored
         self._place = ""  # the lines of the script that have begun the current pass
         self._reader: Place | None = None  # the instruction that has made its first request
         self._steps_of_pass: set[int] = set()  # those in which this pass has given a batch
