@@ -87,8 +87,8 @@ MUTANTS = {
         killer=OPTIMIZERS + "test_a_helper_that_outlives_the_call_stays_in_the_state",
     ),
     "the checkpoints of abandoned steps stay": Mutant(
-        "resilient/core/state/training/resumption.py",
-        old="checkpoints.erase_after(point.version)",
+        "resilient/core/state/protect.py",
+        old="self.memory_checkpoints.erase_after(point.version)",
         new="pass",
         killer=PROTECT + "test_the_memory_checkpoints_of_abandoned_steps_are_erased",
     ),

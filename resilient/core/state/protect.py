@@ -12,6 +12,7 @@ everything else, callers use a part directly, such as `context`, `sources` or `r
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from resilient.core import on_demand
@@ -26,11 +27,16 @@ from resilient.core.state.checkpoint_state import KnownWrites
 from resilient.core.state.copies.held_image import ImageHolder
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.part_files import estimate_bytes
-from resilient.core.state.manifest import Mesh, Placement
+from resilient.core.state.manifest import Mesh, Placement, StateDivision
+from resilient.core.state.moving.restore import OTHER_DIVISION, Restoration
+from resilient.core.state.moving.transfer import Link
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.small_state.rank_state import (
     RankState,
+    RecordsLost,
 )
+from resilient.core.state.small_state.record import num_sections_in
+from resilient.core.state.training import resumption
 from resilient.core.state.training.changes import ScriptChanges
 from resilient.core.state.training.closures import before_update
 from resilient.core.state.training.context import RankContext
@@ -39,7 +45,6 @@ from resilient.core.state.training.memory import MemorySaver
 from resilient.core.state.training.replay import Replay
 from resilient.core.state.training.replicas import Replicas
 from resilient.core.state.training.result import KeptResult
-from resilient.core.state.training.resumption import Resumption
 from resilient.core.state.training.sources import Sources
 from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
@@ -95,7 +100,7 @@ class Protected:
         self.memory = MemorySaver(context, live)
         self.sources = Sources(context, live)
         self.replicas = Replicas(context, live, self.memory)
-        self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
+        self._loaded = 0, 0  # the version of the checkpoint that was loaded from disk
         self.disk: disk.DiskSaver | None = None
         settings = settings or WorkerSettings()
         if (options := StorageSettings.of(settings).checkpoints) is not None:
@@ -155,7 +160,10 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        extensions = self.extensions.each
+        point, context, live, rank_state = resume_point, self.context, self.live, self.rank_state
+        is_initial = point.kind is ResumeKind.INITIAL
+
+        # Leave the last generation, and take the new objects.
         registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
         if self.memory_checkpoints is not None:
             self.memory_checkpoints.stop()  # the tensors are about to be overwritten
@@ -177,28 +185,104 @@ class Protected:
             registry.optimizers,
             has_mesh=mesh is not None,
         )
-        options = self.context.own_options(copy_every, needs_first_weights)
-        resumption = self._resumption
-        registry, restoration = resumption.load(registry, place, options, confirm)
+        options = context.own_options(copy_every, needs_first_weights)
+        self._loaded = 0, 0
+        self.changes.clear()
 
-        hashes = {} if resume_point.may_lack_objects else restoration.hashes
-        self.live.adopt(registry, restoration.placements, resume_point.step, hashes)
-        if not self.live.keeps_copy:
+        # Find out how the state was divided, and how it will be.
+        stored = resumption.stored_placement(context)
+        if stored and stored.main.division is StateDivision.FIXED and not registry.shards:
+            raise ConfigError(OTHER_DIVISION)
+        if point.kind is not ResumeKind.MEMORY:
+            self.sources.give_up()
+        if is_initial:  # other ranks have step 0 after the next collective
+            rank_state.begin(point.step)
+        registry, owners = resumption.with_owners(context, registry, stored)
+        rank_state.set_of_some(registry.of_some)  # the restore adds the names of the old state
+        link = Link(None) if group is None else Link.of(group)
+        link = link._replace(confirm=confirm, progress=context.progress)
+        old_id = None if is_initial else (stored or point).sharding_id
+        place = replace(place, owners=owners)
+        restoration = Restoration(registry, place, old_id, rank, group, link, context.local_group)
+
+        # Tell the other ranks what this one has, in memory or from disk.
+        holdings = self.sources.holdings(point)
+        if stored is not None:
+            if registry.shards and not (restoration.is_divided_alike or stored.is_flat):
+                raise ConfigError(OTHER_DIVISION)
+            shards = sorted(restoration.shards_to_read(stored.num_shards))
+            holdings.copies = resumption.read_shards(context, shards)
+        if point.may_lack_objects:
+            holdings.copies = resumption.fitted(holdings.copies, registry, self.changes)
+        holdings.record = resumption.own_record(context, self.records)
+        restoration.describe(options, holdings, context.agree)
+        context.divide(restoration.shard_map)
+
+        # Forget the steps that the job has given up.
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.erase_after(point.version)
+        self.memory.enter(generation, point.step)
+        self.records.enter(point.version, generation)
+
+        # Move the state, and load it into the objects.
+        if is_initial:
+            restoration.begin(equalizes=own_axes is None)
+        else:
+            state = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
+            if stored is not None:
+                self._loaded = point.step, num_sections_in(state.metadata)
+            others = resumption.other_records(context, self.records, restoration.heirs)
+            if point.may_lack_objects:
+                self.changes.note([f"{key} is new" for key in rank_state.find_new_fields(state)])
+                self.changes.note(restoration.changed_owners(state))
+            restoration.restore_rank(rank_state, state, holdings.record, others, own_axes)
+            resumption.derive(registry, state, confirm)
+            del state, others
+        del holdings  # the checks need the memory of what was loaded
+        self.sources.give_up()
+
+        # The tensors are the first checkpoint of the generation.
+        hashes = {} if point.may_lack_objects else restoration.hashes
+        live.adopt(registry, restoration.placements, point.step, hashes)
+        if not live.keeps_copy:
             self._hook_into(registry)
         if self.disk is not None:
-            self.disk.remove_stale_files(resume_point)
-        if resume_point.is_start:
+            self.disk.remove_stale_files(point)
+        if point.is_start:
             self.changes.read_restored()
+
+        # Check the result on all ranks, and only then copy it.
         self.replicas.plan_comparison(registry, restoration)
-        for extension in extensions:
-            extension.after_load(resume_point)
-        resumption.settle(resume_point, handled)
+        for extension in self.extensions.each:
+            extension.after_load(point)
+        if is_initial:
+            rank_state.rewind_buffers()  # DDP has made them equal, if it should
+        else:
+            self._settle_records(handled)
         self.replicas.check_restored(restoration)
-        for extension in extensions:
-            extension.restored(resume_point)
-        self.memory.copy_restored(resumption.needed, restoration.old_size)
+        for extension in self.extensions.each:
+            extension.restored(point)
+        self.memory.copy_restored(point if restoration.reads_memory else None, restoration.old_size)
         self.replicas.compare_owners()
-        return resume_point.step
+        return point.step
+
+    def _settle_records(self, handled: Collection[str]) -> None:
+        """Complete the restore of the small state, when every rank has the step. Collective.
+
+        Raises:
+            RecordsLost, CheckpointCorrupt: the job must return to an earlier step.
+            ConfigError: the disk has none.
+        """
+        assert self.live.checkpoint is not None
+        context, snapshot = self.context, self.live.checkpoint.snapshot
+        try:
+            record = self.rank_state.settle(context.peers(), handled=handled)
+        except RecordsLost as lost:
+            self.sources.give_up()
+            if context.resume_point.kind is ResumeKind.MEMORY:
+                raise
+            raise resumption.error_of_checkpoint(context.checkpoint_directory, lost) from None
+        snapshot.metadata = replace(snapshot.metadata, record=record)
 
     def _hook_into(self, registry: ProtectedObjects) -> None:
         """Let the optimizers tell when they change the state."""
@@ -281,7 +365,7 @@ class Protected:
             self.replay.undo_writes(checkpoint)
         copies, in_memory = self.sources.describe()
         if (copies or in_memory) and self.disk is not None:
-            self.disk.leave_records(in_memory, self._resumption.loaded)
+            self.disk.leave_records(in_memory, self._loaded)
         self.release()
         return copies
 

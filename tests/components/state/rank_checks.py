@@ -32,8 +32,8 @@ from resilient.core.state.parts import as_part
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state.record import record_of
 from resilient.core.state.snapshot import StateSnapshot
+from resilient.core.state.training import resumption
 from resilient.core.state.training.replicas import Replicas
-from resilient.core.state.training.resumption import Resumption
 from resilient.core.torch_private import gloo
 from resilient.errors import ConfigError, Interrupted
 from tests.components.state.passes import Passes
@@ -276,7 +276,7 @@ def interrupted_in_the_first_collective(rank: int, world_size: int, directory: P
         torch.manual_seed(5 + rank)
         if rank == victim:
             place = {"rank": rank, "world_size": 2, "group": dist.group.WORLD}
-            severed = patch.object(Resumption, "_find_owners", side_effect=RuntimeError("severed"))
+            severed = patch.object(resumption, "with_owners", side_effect=RuntimeError("severed"))
             with severed, pytest.raises(RuntimeError, match="severed"):
                 protected.protect(objects, resume_point=beginning, **place)
             assert protected.state_copies() == ()
@@ -334,7 +334,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     if rank == 0:
         # The other rank will take part in nothing after the transfer.
-        Resumption.settle = Restoration.restore_rank = lambda *arguments: None
+        Protected._settle_records = Restoration.restore_rank = lambda *arguments: None
         Replicas.check_restored = lambda *arguments: None
         _enter(protected, ResumePoint.in_memory(0, (0,)), rank, world_size)
         return

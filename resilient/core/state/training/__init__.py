@@ -14,5 +14,5 @@ Each of them uses only those above it. Their methods are called from the trainin
     sources.py      lists and opens the copies that this process can give
     disk.py         has the checkpoints written to disk
     replicas.py     finds out whether the ranks have the same state
-    resumption.py   loads the resume point into the objects of a new generation
+    resumption.py   finds what this rank has of the resume point
 """
