@@ -145,6 +145,13 @@ class Checkpoints:
         """Return whether the interval or the pace of the steps asks for a checkpoint."""
         return self.is_slow or self._memory.is_due(step)
 
+    def is_put_off(self, step: int) -> bool:
+        """Return whether a checkpoint that is due is left out, because it would have to wait for
+        the write of a step that is to be kept. Collective."""
+        if self.disk is None or self._must_copy(step):
+            return False
+        return self.disk.writes_kept_step(step, waits=False)
+
     def is_expected(self) -> bool:
         """Return False if the step in progress will probably get no checkpoint."""
         step = self._context.step + 1
@@ -193,6 +200,8 @@ class Checkpoints:
         protected, step = self._protected, self._context.step
         self._context.check(self._place.generation)
         self._votes.confirm()  # a collective after the optimizer may have written wrong values
+        if self.disk is not None:
+            self.disk.writes_kept_step(step, waits=True)
         began_s, is_lost, stops = time.monotonic(), 0, 0
         if is_open is not None:  # the ranks may call `job.commit` at different places
             own = [is_open, not protected.live.lasts_until_optimizer, self._stops]

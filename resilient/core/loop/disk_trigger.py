@@ -9,6 +9,9 @@ The time counts from the beginning of the newest checkpoint. Each node notes thi
 memory, which outlives the ranks. After a recovery, the ranks exchange these notes, and decide
 together. They also do so at each check of `--verify-every`, because only its steps may be written.
 
+**No later checkpoint counts until a step of `--checkpoint-keep-every` is on disk.** A fault can
+cancel any write, and a job that continued from a later step could not make up for this one.
+
 protocol/disk_interval.py has the pure rules: `disk_interval_s` and `is_time_for_disk`.
 """
 
@@ -48,6 +51,7 @@ class DiskTrigger:
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0
         self._is_open = False  # the ranks have not voted for the checkpoint of `written_step`
+        self._kept_step = 0  # a step that is to be kept, and may still be on its way to the disk
         # The newest checkpoint lacks a section, or it is time, or a node was preempted.
         point = generation_context.resume_point
         self._is_overdue = options.is_regular and StoragePoint.of(point).is_overdue
@@ -110,10 +114,25 @@ class DiskTrigger:
         if self._is_open:
             self._is_open, began_ns = False, time.monotonic_ns()
             self._saver.complete()
+            if self._options.keeps(self.written_step):
+                self._kept_step = self.written_step
             if self._timer is not None:
                 turn = self._timer.turn
                 cost_ns = turn.cost_ns + time.monotonic_ns() - began_ns
                 self._timer.note(turn._replace(cost_ns=cost_ns))
+
+    def writes_kept_step(self, step: int, *, waits: bool) -> bool:
+        """Return whether a step before this one is to be kept, and not written yet. Collective.
+
+        Args:
+            waits: wait for the end of that write.
+        """
+        if not 0 < self._kept_step < step:
+            return False
+        if self._survey(step, lists=False, waits=waits).is_busy and not waits:
+            return True
+        self._kept_step = 0
+        return False
 
     def postpone(self) -> None:
         """Write the next checkpoint instead of the one that `begin` has prepared."""
@@ -129,7 +148,13 @@ class DiskTrigger:
         self._may_lack_checkpoint &= newest_due > 0
         if not is_due and not self._may_lack_checkpoint:
             return
-        survey = self._survey(step, is_due=is_due, is_regular=is_regular)
+        # The next checkpoint makes up for any other step, but not for one that is to be kept.
+        survey = self._survey(step, lists=not is_due, waits=self._options.keeps(step))
+        if is_regular and survey.is_busy and self._generation_context.rank == 0:
+            warn(
+                "slow checkpoint",
+                f"checkpoint of step {step} is skipped: the one before is still being written",
+            )
         if survey.is_busy or survey.is_lost:
             self._may_lack_checkpoint |= survey.is_lost
             return
@@ -145,23 +170,16 @@ class DiskTrigger:
             timer.announce(step)
         return min(timer.turn.step, step)
 
-    def _survey(self, step: int, *, is_due: bool, is_regular: bool) -> DiskSurvey:
-        """Find out whether a checkpoint can begin. Collective."""
-        survey = self._saver.survey(step, lists=not is_due)
-        # The next checkpoint makes up for any other step, but not for one that is to be kept.
-        waits = self._options.keeps(step)
+    def _survey(self, step: int, *, lists: bool, waits: bool) -> DiskSurvey:
+        """Find out whether a checkpoint can begin, or wait until it can. Collective."""
+        survey = self._saver.survey(step, lists=lists)
         for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
             if not survey.is_busy:
                 break
             self._protected.context.progress()
             time.sleep(_POLL_S)
             self._context.check(self._generation_context.generation)
-            survey = self._saver.survey(step, lists=not is_due)
-        if is_regular and survey.is_busy and self._generation_context.rank == 0:
-            warn(
-                "slow checkpoint",
-                f"checkpoint of step {step} is skipped: the one before is still being written",
-            )
+            survey = self._saver.survey(step, lists=lists)
         return survey
 
     def _persist(self, step: int, *, waits: bool = False) -> None:

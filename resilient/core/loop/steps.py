@@ -560,7 +560,8 @@ class Steps:
         is_wanted = is_again or has_task or checkpoints.is_wanted(step)
         is_wanted |= step == self._step_after_epoch
         # Such a strategy needs the parameters of the step before.
-        if is_wanted or checkpoints.is_due(step) or not self.strategy.ends_with_update:
+        is_needed = is_wanted or not self.strategy.ends_with_update
+        if is_needed or (checkpoints.is_due(step) and not checkpoints.is_put_off(step)):
             checkpoints.take(is_wanted=is_wanted, is_open=None if self.has_loaders else is_open)
 
     def end_training(self) -> None:

@@ -102,6 +102,21 @@ def test_a_job_continues_from_a_checkpoint_that_is_not_on_disk_yet(launch, unbro
 
 
 @pytest.mark.slow
+def test_a_kept_step_is_written_although_a_fault_cancels_its_write(launch, unbroken, tmp_path):
+    directory = tmp_path / "checkpoints"
+    options = "--checkpoint-keep-every=12", "--memory-checkpoint-every=1"
+    job, _ = with_unwritten_checkpoint(launch, directory, *options)
+    (directory / ".rank-step-00000012-00001").unlink()  # each writer waits for this file
+    for _ in range(MAX_ATTEMPTS):  # the write is lost, as it would be with its node
+        kill(writer_of(job))
+    job.wait_until(lambda: f"has died {MAX_ATTEMPTS} times" in job.output(), "a warning")
+    kill_at_once(job, 1)
+    run = job.wait()
+    assert run.code == 0 and sorted(steps_in(directory)) == [12, 20], run.text()
+    assert_same_state(run, unbroken(num_ranks=2))
+
+
+@pytest.mark.slow
 def test_a_frozen_writer_is_replaced_and_its_checkpoint_is_written(launch, tmp_path):
     directory = tmp_path / "checkpoints"
     job, writer = with_unwritten_checkpoint(launch, directory, "--hang-timeout=off")
