@@ -43,6 +43,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         resizing_option: the option with which the number of ranks may change, or "".
         max_nodes, num_slots: the largest number of nodes, and the slots of this one. 0: not known.
         job_directory: the temporary directory of the job on this node. "": there is none.
+        began_unix_s: when this node started its first worker. 0: the job had begun before.
     """
 
     memory_path: str = ""
@@ -59,6 +60,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     max_nodes: int = 0
     num_slots: int = 0
     job_directory: str = ""
+    began_unix_s: float = 0.0
     interrupt_timeout_s: float = Config().interrupt_timeout_s
     kill_timeout_s: float = Config().kill_timeout_s
     job_number: int = 1

@@ -6,7 +6,10 @@ workers, import what the ranks have needed for their first step.
 
 import asyncio
 import signal
+import time
 from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
 
 from resilient.core.imports import IMPORTED_AHEAD, library_of
 from resilient.core.protocol import events as ev
@@ -58,6 +61,7 @@ class WorkerStarter:
         self._logs, self._hooks, self._memory_fd, self._see = logs, hooks, memory_fd, see
         self.restart_count = 0
         self.has_begun = False
+        self._began_unix_s = 0.0  # see `WorkerSettings`
         self._delayed_spares: dict[Worker, tuple[asyncio.TimerHandle, ev.StartWorker]] = {}
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
         self._is_closed = False
@@ -67,7 +71,7 @@ class WorkerStarter:
         settings = environment.settings(self._options, self._logs.run_directory, self._memory_fd)
         for hook in self._hooks:
             settings = hook.add_to_settings(settings)
-        return startup.as_variable(settings)
+        return startup.as_variable(replace(settings, began_unix_s=self._began_unix_s))
 
     def start(self, order: ev.StartWorker, plan: NodePlan | None) -> bool:
         """Start a worker with the rank that its slot has in the plan, or a spare after
@@ -129,10 +133,12 @@ class WorkerStarter:
         values = environment.of_process(
             self._options, plan, slot, order.restart_count, logs.error_file
         )
+        has_begun = self.has_begun or bool(plan and plan.first_world_size)
+        if not (self._began_unix_s or has_begun or order.restart_count):
+            self._began_unix_s = time.time()
         values.update(self.settings())
         for hook in self._hooks:
             hook.add_to_environment(order, values)
-        has_begun = self.has_begun or bool(plan and plan.first_world_size)
         is_late = has_begun or values["RANK"] is None
         return self._processes.fork(worker, slot, values, logs, is_late=is_late)
 

@@ -1,10 +1,13 @@
 """Checks at the first optimizer step of a process what its user may wrongly expect of the job.
 
 The checks also concern a script without a train function. The job is refused if it lacks what a
-configuration of Accelerate asks for, because its result would differ from the intended one.
+configuration of Accelerate asks for, because its result would differ from the intended one. It
+cannot know which of several files is meant, so each one counts. A file that appears while the job
+runs does not count, because it would end the training at the next replacement of rank 0.
 """
 
 import itertools
+import math
 import os
 import re
 import sys
@@ -12,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from resilient.core.process.script import preamble
 from resilient.core.protocol import startup
 from resilient.errors import ConfigError
 from resilient.notices import warn
@@ -61,10 +65,12 @@ def look(waived: set[str]) -> None:
     if (
         used := getattr(state, "_shared_state", None)
     ) and _LAUNCHED_BY_ACCELERATE not in os.environ:
-        _refuse_unread_settings(used, waived)
+        # The first process reads all files, because the clock of a file server may be ahead.
+        is_later = preamble.is_late or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        _refuse_unread_settings(used, waived, settings.began_unix_s if is_later else math.inf)
 
 
-def _refuse_unread_settings(used: dict[str, object], waived: set[str]) -> None:
+def _refuse_unread_settings(used: dict[str, object], waived: set[str], until_unix_s: float) -> None:
     """Raise ConfigError if a configuration of `accelerate launch` asks for what the job lacks."""
     kind = getattr(used.get("distributed_type"), "value", "")
     lacks = {
@@ -75,21 +81,18 @@ def _refuse_unread_settings(used: dict[str, object], waived: set[str]) -> None:
         path: {
             key: value for key, value in _SETTING.findall(text) if lacks[key] and key not in waived
         }
-        for path, text in _configurations()
+        for path, text in _configurations(until_unix_s)
     }
     if (path := next(filter(unread.get, unread), None)) is None:
         return
     settings = " and ".join(f"`{key}: {value}`" for key, value in unread[path].items())
-    waivers = " ".join("=".join(_WAIVERS[key]) for key in unread[path])
-    text = (
-        f"without {settings} of {path}, because only `accelerate launch` reads this file: run "
-        f"`resilient adapt -- accelerate launch --config_file {path} SCRIPT`, or set {waivers} if "
-        "the file is not meant for this job"
+    keys = sorted({key for of_file in unread.values() for key in of_file})
+    waivers = " ".join("=".join(_WAIVERS[key]) for key in keys)
+    raise ConfigError(
+        f"this job would train without {settings} of {path}, because only `accelerate launch` "
+        f"reads this file: run `resilient adapt -- accelerate launch --config_file {path} SCRIPT`, "
+        f"or set {waivers} if no such file is meant for this job"
     )
-    # A repository may offer several configurations. The job is right if it is one of them.
-    if path == _default_configuration() or all(unread.values()):
-        raise ConfigError(f"this job would train {text}")
-    warn("unread configuration", f"this job trains {text}")
 
 
 def _default_configuration() -> Path:
@@ -98,13 +101,15 @@ def _default_configuration() -> Path:
     return Path(home, "accelerate/default_config.yaml")
 
 
-def _configurations() -> Iterator[tuple[Path, str]]:
-    """Yield the default configuration of Accelerate, and those in or just below this directory."""
+def _configurations(until_unix_s: float) -> Iterator[tuple[Path, str]]:
+    """Yield the default configuration of Accelerate, and those in or just below this directory,
+    unless they have changed after this time."""
     patterns = "*.y*ml", "*[cC]onf*/*.y*ml", "accelerate*/*.y*ml"
     nearby = (path for pattern in patterns for path in sorted(Path().glob(pattern)))
     paths = itertools.chain([_default_configuration()], nearby)
     with suppress(OSError):
         for path in filter(os.path.isfile, itertools.islice(paths, _MAX_FILES)):
             with suppress(OSError), path.open(errors="replace") as file:
-                if "distributed_type" in (text := file.read(_MAX_CHARS)):
+                text = file.read(_MAX_CHARS)
+                if "distributed_type" in text and path.stat().st_ctime <= until_unix_s:
                     yield path, text

@@ -93,6 +93,7 @@ def test_a_job_without_the_settings_of_its_configuration_is_refused(launch, tmp_
     script = unconverted("hf_trainer", tmp_path / "train.py")
     script.write_text(script.read_text().replace("num_train_epochs=3", "max_steps=3"))
     (tmp_path / "configs").mkdir()
+    (tmp_path / "configs/a.yaml").write_text("distributed_type: MULTI_GPU\nmixed_precision: 'no'\n")
     (tmp_path / "configs/b.yaml").write_text("distributed_type: FSDP\nmixed_precision: bf16\n")
     run = launch(*options, script=script, num_ranks=2).wait()
     line = "without `distributed_type: FSDP` and `mixed_precision: bf16` of configs/b.yaml"
@@ -100,9 +101,27 @@ def test_a_job_without_the_settings_of_its_configuration_is_refused(launch, tmp_
     waivers = dict(re.findall(r"(ACCELERATE_\w+)=(\w+)", run.stderr))
     run = launch(*options, script=script, num_ranks=2, env=waivers).wait()
     assert run.code == 0 and "b.yaml" not in run.stderr, run.text()
-    (tmp_path / "configs/a.yaml").write_text("distributed_type: MULTI_GPU\nmixed_precision: 'no'\n")
-    run = launch(*options, script=script, num_ranks=2).wait()
-    assert run.code == 0 and run.stderr.count(line) == 1, run.text()
+
+
+LATE_CONFIGURATION = """
+import os, sys, types, torch
+state = types.SimpleNamespace(_shared_state={"_mixed_precision": "no"})
+sys.modules["accelerate.state"] = types.SimpleNamespace(AcceleratorState=state)
+torch.optim.SGD([torch.ones(1)]).step()
+if not os.path.exists("late.yaml"):
+    with open("late.yaml", "w") as file:
+        file.write("distributed_type: FSDP")
+    os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.slow
+def test_a_configuration_counts_from_the_next_start_on(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(LATE_CONFIGURATION)
+    run = launch("--max-restarts=1", script=script, num_ranks=1).wait()
+    assert run.code == 0 and (tmp_path / "late.yaml").exists(), run.text()
+    run = launch("--max-restarts=1", script=script, num_ranks=1).wait()
+    assert run.code == 2 and "of late.yaml" in run.stderr, "a restart is refused, too"
 
 
 @with_frameworks
