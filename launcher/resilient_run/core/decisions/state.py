@@ -182,6 +182,7 @@ class Sizes(Struct, frozen=True, omit_defaults=True):
         min_ranks, max_nodes: the script has failed just beyond these limits.
         errors: the symptoms that have come on the trained size, so no other size is to blame.
         killed_ranks: the smaller size on which SIGKILL has ended an attempt since the last step.
+        given: `min_world_size` and `replace` as they were before `min_ranks` was set.
     """
 
     trained_ranks: int = 0
@@ -190,6 +191,7 @@ class Sizes(Struct, frozen=True, omit_defaults=True):
     max_nodes: int = 0
     errors: frozenset[Symptom] = frozenset()
     killed_ranks: int = 0
+    given: tuple[int | None, bool] | None = None
 
     def limit(self, config: Config) -> Config:
         """Return the options with these limits. Dead ranks are replaced if the job needs them."""

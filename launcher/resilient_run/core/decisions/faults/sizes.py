@@ -6,7 +6,8 @@ size and all that lie beyond it, and waits for nodes if it must. A failure that 
 comes again on the old size, and then ends the job. So does one that has begun on the old size.
 
 On fewer ranks, each one needs more memory, and Linux answers a lack of host memory with SIGKILL. So
-such kills count as a failure of the size, too, once they would cost a slot or end the job.
+such kills count as a failure of the size, too, once they would cost a slot or end the job. If they
+go on after the return to the old size, and cost a slot there, the job allows fewer ranks again.
 """
 
 from msgspec.structs import replace
@@ -24,9 +25,11 @@ def avoid_failed_size(before: JobState, verdict: FaultVerdict) -> FaultVerdict:
     Args:
         before: the state in which the faults of the verdict were not counted yet.
     """
-    state, plan, cause = verdict.state, verdict.state.plan, verdict.state.root_cause
+    plan, cause = verdict.state.plan, verdict.state.root_cause
     assert plan is not None
-    sizes = state.sizes
+    if verdict.excluded and plan.world_size >= before.sizes.trained_ranks:
+        verdict = _allow_smaller_size(verdict)
+    state, sizes = verdict.state, verdict.state.sizes
     if plan.world_size == sizes.trained_ranks and plan.num_nodes == sizes.trained_nodes:
         recent = (key for key in sizes.errors if key[0] >= state.committed_step - 1)
         sizes = replace(sizes, errors=state.errors_seen.union(recent))
@@ -47,7 +50,8 @@ def avoid_failed_size(before: JobState, verdict: FaultVerdict) -> FaultVerdict:
     else:
         return verdict
     if plan.world_size < sizes.trained_ranks:
-        sizes = replace(sizes, min_ranks=plan.world_size + 1)
+        given = sizes.given or (state.config.min_world_size, state.config.replace)
+        sizes = replace(sizes, min_ranks=plan.world_size + 1, given=given)
     elif plan.num_nodes > sizes.trained_nodes > 0:
         sizes = replace(sizes, max_nodes=plan.num_nodes - 1)
     else:
@@ -61,6 +65,17 @@ def avoid_failed_size(before: JobState, verdict: FaultVerdict) -> FaultVerdict:
         f"({why})"
     )
     return FaultVerdict(state, None, reason, is_final=True)
+
+
+def _allow_smaller_size(verdict: FaultVerdict) -> FaultVerdict:
+    """Take back a limit that kills have caused, if no step has succeeded on the old size either."""
+    state, sizes = verdict.state, verdict.state.sizes
+    if sizes.given is None or not sizes.killed_ranks or state.keeps_size:
+        return verdict
+    config = replace(state.config, min_world_size=sizes.given[0], replace=sizes.given[1])
+    state = replace(state, config=config, sizes=replace(sizes, min_ranks=0, given=None))
+    reason = "the job allows fewer ranks again, because ranks die on the old size, too"
+    return verdict._replace(state=state, reason=reason)
 
 
 def _after_first_kill(before: JobState, verdict: FaultVerdict, sizes: Sizes) -> FaultVerdict:
