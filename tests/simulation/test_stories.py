@@ -26,7 +26,7 @@ from resilient_run.core.decisions.cluster.rules import (
     node_stop,
 )
 from resilient_run.core.decisions.draft import DecisionDraft
-from resilient_run.core.decisions.faults import progress
+from resilient_run.core.decisions.faults import progress, sizes
 from resilient_run.core.decisions.job import (
     coordinator,
     failover,
@@ -46,8 +46,10 @@ from resilient_run.ext.storage.node_policy import (
     WatchedWriters,
 )
 from tests.simulation import story as stories
+from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
+from tests.simulation.features.drains import Drains
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.test_cluster import broken
 from tests.simulation.world.agent import SimulatedAgent
@@ -130,6 +132,17 @@ def two_commands_drain_one_node(patch: pytest.MonkeyPatch) -> None:
         right(draft, requests[:1], refusal)
 
     wrap(patch, stop_requests, "_answer", answer)
+
+
+@story(Outcome.DONE)
+def a_command_names_a_node_that_leaves_by_itself(patch: pytest.MonkeyPatch) -> None:
+    """The check blames the refused command, although a health check has made the node leave."""
+
+    def check_answer(right: Any, drains: Drains, command: Any) -> None:
+        drains._drained = drains._released
+        right(drains, command)
+
+    wrap(patch, Drains, "_check_answer", check_answer)
 
 
 @story(Outcome.DONE)
@@ -414,6 +427,18 @@ def a_node_joins_after_the_job_has_given_up(patch: pytest.MonkeyPatch) -> None:
         right(checks, closed)
 
     wrap(patch, OutcomeChecks, "on_closed", on_closed)
+
+
+@story(Outcome.TRAIN_FUNCTION_FAILED)
+def kills_go_on_after_the_job_has_avoided_a_size(patch: pytest.MonkeyPatch) -> None:
+    """The job waits for nodes, and blames the smaller size, although no size passes the step."""
+    patch.setattr(sizes, "_allow_smaller_size", lambda verdict: verdict)
+
+
+@story(Outcome.DONE)
+def a_bad_node_is_excluded_in_the_first_step(patch: pytest.MonkeyPatch) -> None:
+    """The check demands that a worker without a rank keeps a state which the ranks have passed."""
+    patch.setattr(Checks, "_passed_step", lambda checks: 0)
 
 
 @story(Outcome.DONE)

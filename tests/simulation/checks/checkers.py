@@ -527,8 +527,8 @@ class Checks:
         ]
         others = [0, self.newest(of_others, base)]  # their shards count together
         if self.plans[max(self.plans)].rank_of(worker) is None:
-            # A donor goes at the first commit. As in any later step, not all ranks have finished.
             others += [steps[content] for content in self._whole(of_others, base)]
+            others.append(self._passed_step())
         agents = [host.agent for host in self.cluster.hosts if host.agent and host.agent.runs]
         others.append(self.newest([its for one in agents for its in one.reported_memory], base))
         self.ensure(
@@ -537,6 +537,15 @@ class Checks:
             "no copy is killed",
             f"{process.worker} had the last copy of step {own}: {reason}",
         )
+
+    def _passed_step(self) -> int:
+        """Return the resume point if a rank has made a step from it, and otherwise 0.
+
+        Workers without a rank may go then, although the ranks offer no copy until their vote. They
+        offer none in any later step either.
+        """
+        plan = self.plans[max(self.plans)]
+        return plan.resume_point.step if plan.generation in self.cluster.lineage.generations else 0
 
     def on_leader_decision(
         self,

@@ -43,6 +43,7 @@ class Drains:
         self._cluster = cluster
         self._commands: list[Command] = []
         self._released: set[SimulatedAgent] = set()  # an order in the store lets them leave
+        self._drained: set[SimulatedAgent] = set()  # for a command, and not for their own signal
         self._gone: set[SimulatedAgent] = set()  # an operator was told that they leave
 
     def ask(self, asker: SimulatedAgent, name: str, patience_s: float) -> None:
@@ -92,7 +93,7 @@ class Drains:
         if not command.refusal:
             self._ensure(bool(released), f"{command.name} is said to leave, but has no such order")
             self._gone |= released
-        elif command.target in released:
+        elif command.target in self._drained:
             self._check_wanted(command.name)
             text = f"{command.name} has left, but the answer is: {command.refusal}"
             self._ensure(not self._cluster.settings.is_calm, text)
@@ -107,8 +108,10 @@ class Drains:
         elif self._commands and isinstance(change, ch.Ordered):
             for effect in change.effects:
                 if isinstance(effect, ev.Release) and effect.node in change.incarnations:
-                    self._released.add(self._cluster.agents[change.incarnations[effect.node]])
+                    agent = self._cluster.agents[change.incarnations[effect.node]]
+                    self._released.add(agent)
                     if effect.by_command:
+                        self._drained.add(agent)
                         self._check_wanted(effect.node)
 
     def _on_plan(self, plan: Plan) -> None:
