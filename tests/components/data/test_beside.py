@@ -187,7 +187,7 @@ def run(form: Any, faults: Any, *, rebuild: bool = True, is_noisy: bool = True, 
             optimizer = torch.optim.SGD(model.parameters())
             many, few = (job.loader(one, rebuild=rebuild) for one in make())
             job.protect(model=model, optimizer=optimizer, many=many, few=few)
-            job.mark_handled("found")
+            job.mark_handled("step.found")  # the notes of the test
             checkpoint_each_step(job)
             form(job.epochs(NUM_EPOCHS), many, few, step)
         point = ResumePoint.in_memory(fault or 0, (0,))

@@ -176,6 +176,23 @@ def test_a_large_value_that_the_repeated_code_makes_again_is_exact(rebuild):
     training.assert_exact((2, 6, 9))
 
 
+@pytest.mark.parametrize("rebuild", [True, False])
+def test_options_that_the_data_holds_are_restored_if_the_loop_reaches_them(rebuild):
+    class Scaled(Data):
+        def noise(self, index: int) -> float:
+            return self.options.scale
+
+    def make() -> DataLoader:
+        data = Scaled()
+        data.options = training.options = SimpleNamespace(scale=1)
+        return DataLoader(data, 2)
+
+    def scale_up(loader: Any, epoch: int) -> None:
+        training.options.scale += 1
+
+    (training := Training(make, within=scale_up, rebuild=rebuild)).assert_exact()
+
+
 def test_a_number_does_not_come_back_without_the_large_value_that_it_describes():
     def switch_once(loader: Any, epoch: int) -> None:
         if epoch and loader.dataset.factor == 1:
