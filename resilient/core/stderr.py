@@ -58,7 +58,7 @@ def say_directly(line: str) -> None:
     with suppress(Exception):  # as in `write`
         sys.stderr.flush()
         start = line_start(sys.stderr.fileno())
-    write(f"{start}resilient: {one_line(line)}")
+    write(f"{start}resilient: {with_rows(line)}")
 
 
 def line_start(fd: int) -> str:
@@ -96,6 +96,11 @@ def shortened(text: str, max_chars: int) -> str:
 def one_line(text: str) -> str:
     """Return the text as one line that cannot control a terminal."""
     return printable(" ".join(text.splitlines()))
+
+
+def with_rows(text: str) -> str:
+    """Do the same, but keep the indented rows of a list, which cannot pass for other messages."""
+    return "\n  ".join(map(one_line, text.split("\n  ")))
 
 
 def printable(text: str) -> str:

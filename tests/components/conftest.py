@@ -15,17 +15,9 @@ def forked_data_workers() -> None:
 def loops_may_carry_observations(monkeypatch) -> None:
     """The loops of these tests collect what they see in lists, which a job would refuse. A module
     that tests this refusal overrides the fixture."""
-    monkeypatch.setattr("resilient.ext.script_checks.carried.CarriedVariables.look", lambda *_: [])
-
-
-@pytest.fixture
-def suspected(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """Return the reasons for which the checks suspect values from now on, by name."""
-    found: dict[str, str] = {}
     monkeypatch.setattr(
-        "resilient.ext.script_checks.script.suspect", lambda name, why, _: found.update({name: why})
+        "resilient.ext.script_checks.carried.loops.CarriedVariables.look", lambda *_, **__: []
     )
-    return found
 
 
 @pytest.fixture

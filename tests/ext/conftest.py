@@ -1,6 +1,6 @@
 """The tests of the extensions use the same fixtures as those of the kernel."""
 
-from tests.components.conftest import suspected, suspects
+from tests.components.conftest import suspects
 from tests.jobs.recovery.conftest import (
     etcd,
     exact_unbroken,
@@ -16,7 +16,6 @@ __all__ = [
     "launch",
     "launcher",
     "shared_script",
-    "suspected",
     "suspects",
     "unbroken",
 ]

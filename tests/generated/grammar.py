@@ -369,12 +369,10 @@ _CACHES = "if job.step % 2 not in table:\n    table[job.step % 2] = job.step % 2
 HABITS = {
     "none": Habit(),
     "counter": Habit("number = 0", "number / 8", "number += 1", is_lost=True),
-    "counter in a helper": Habit(f"number = 0\n{_COUNTS}", "number / 8", "count()", is_lost=True),
+    "counter in a helper": Habit(f"number = 0\n{_COUNTS}", "number / 8", "count()"),
     "last loss": Habit("", "(last if job.step else 0)", "last = loss.item()", is_lost=True),
-    "loss from a helper": Habit(
-        f"last = 0\n{_REMEMBERS}", "last", "remember(loss.item())", is_lost=True
-    ),
-    "list of losses": Habit("losses = [0]", "losses[-1]", "losses.append(0.5)", is_lost=True),
+    "loss from a helper": Habit(f"last = 0\n{_REMEMBERS}", "last", "remember(loss.item())"),
+    "list of losses": Habit("losses = [0]", "losses[-1]", "losses.append(0.5)"),
     "counter from job.step": Habit("number = job.step", "number / 8", "number += 1"),
     "protected sum": Habit("", "kept.total / 8", "kept.total += math.tanh(loss.item())"),
     "value from a helper": Habit(f"size = 0\n{_COMPUTES}", "measure() + size"),

@@ -48,7 +48,6 @@ UNFIT: dict[str, Callable[[Script], bool]] = {
         and s.first_step < NUM_STEPS_IN_EPOCH
         and s.holder in TENSOR_STATE
     ),
-    "the loop changes a list that no protected object has": lambda s: s.holder == "closure",
 }
 """The scripts that the job may refuse without any fault, by the reason."""
 

@@ -31,19 +31,14 @@ def test_the_dropout_of_an_rnn_is_refused_and_never_seeded_without_need(python):
     python(
         """
         from unittest import mock
-        from resilient.core.checks import suspicions
         from resilient.core.state.small_state.rng import RandomState
-        from resilient.ext.script_checks.script import refusal_of_rnn_dropout
+        from resilient.ext.script_checks.script import rnns_with_dropout
         with_dropout = torch.nn.Sequential(torch.nn.GRU(2, 2, 2, dropout=0.5).cuda())
         harmless = torch.nn.GRU(2, 2, 2).cuda(), torch.nn.LSTM(2, 2, 2, dropout=0.5), None
         torch.backends.cudnn.enabled = False
-        assert not refusal_of_rnn_dropout([with_dropout])
+        assert not rnns_with_dropout([with_dropout])
         torch.backends.cudnn.enabled = True
-        assert refusal_of_rnn_dropout([with_dropout]) and not refusal_of_rnn_dropout(harmless)
-        assert not suspicions.found and not refusal_of_rnn_dropout([with_dropout.eval()])
-        assert list(suspicions.found) == ["rnn_dropout"]
-        suspicions.handled.add("rnn_dropout")
-        assert not refusal_of_rnn_dropout([with_dropout.train()])
+        assert rnns_with_dropout([with_dropout, *harmless]) == [with_dropout[0]]
 
         saved = (state := RandomState()).read()
         with mock.patch("torch.cuda.set_rng_state", wraps=torch.cuda.set_rng_state) as setter:

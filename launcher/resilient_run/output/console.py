@@ -30,7 +30,7 @@ from resilient.core.protocol.model import (
 from resilient.core.protocol.ranks import describe, from_ranks, from_spans, iterate
 from resilient.core.protocol.resume_point import lost_text
 from resilient.core.protocol.storage import Persist, StorageInfo
-from resilient.core.stderr import one_line, printable
+from resilient.core.stderr import one_line, printable, with_rows
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient_run.core.decisions.cluster.parts import NodePlan
 from resilient_run.core.decisions.faults.verdict import CONFIG_ERRORS, explain, root_cause
@@ -350,10 +350,10 @@ class Console:
             effect.busy or self._told_network
         ):
             self.say(f"testing the links and devices of {len(effect.nodes)} nodes")
-        elif (isinstance(effect, Persist) and 0 in effect.shards) or (
-            isinstance(effect, ev.Stop) and effect.outcome is Outcome.MISCONFIGURED
-        ):
-            self.say(reason)  # for other outcomes, the report has the reason
+        elif isinstance(effect, Persist) and 0 in effect.shards:
+            self.say(reason)
+        elif isinstance(effect, ev.Stop) and effect.outcome is Outcome.MISCONFIGURED:
+            self._write(with_rows(reason))  # for other outcomes, the report has the reason
 
     def say(self, text: str) -> None:
         """Print one line at once.

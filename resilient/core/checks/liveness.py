@@ -61,10 +61,16 @@ class LiveVariables:
                 live = self._before_if(node, live)
             elif isinstance(node, ast.With):
                 live = self.before(node.body, live) - stored(*node.items) | read_by(*node.items)
-            elif isinstance(node, ast.Try):
+            elif isinstance(node, (ast.Try, ast.TryStar)):
                 live = self.before(node.finalbody, live)
                 bodies = [node.body + node.orelse, *(handler.body for handler in node.handlers)]
                 live = frozenset().union(*(self.before(body, live) for body in bodies))
+            elif isinstance(node, ast.Match):
+                cases = [
+                    self.before(it.body, live) | read_by(it.guard or it.pattern)
+                    for it in node.cases
+                ]
+                live = live.union(read_by(node.subject), *cases)
             elif isinstance(node, (ast.Break, ast.Continue)):
                 live = self._after_jump[type(node)]
             elif isinstance(node, (ast.Return, ast.Raise)):
@@ -159,11 +165,3 @@ def stored(*nodes: ast.AST) -> Names:
         elif not isinstance(node, FUNCTIONS + _COMPREHENSIONS):
             found.update(*map(stored, ast.iter_child_nodes(node)))
     return frozenset(found)
-
-
-@remembered
-def outer_variables(function: ast.FunctionDef) -> Names:
-    """Return the variables of outer scopes that a function may read before it sets them."""
-    scopes = (node for node in ast.walk(function) if isinstance(node, (ast.Global, ast.Nonlocal)))
-    own = stored(function.args, *function.body) - {name for node in scopes for name in node.names}
-    return LiveVariables().before(function.body, frozenset()) - own

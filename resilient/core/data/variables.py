@@ -635,16 +635,6 @@ class Writes(Fields):
 
     # ------------------------------------------------------------ what a recovery loses
 
-    def unmarked_ids(self) -> set[int]:
-        """Return the ids of the values in which only a hash shows a write."""
-        watch, found = self.watch, set()
-        for key in watch.marks:
-            value, (part, name) = watch.get(key), watch.place_of(key)
-            is_large = type(value) in (list, dict, numpy.ndarray) and not _copy_of(key, value)
-            if is_large and "cache" not in key and not self.is_elsewhere(part, name):
-                found.add(id(value))
-        return found
-
     def _large_changes(self) -> dict[str, Any]:
         """Return the hash of each large value that the script has changed, or else its mark."""
         return {

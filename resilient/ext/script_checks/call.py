@@ -17,12 +17,7 @@ class CheckedCall(CallExtension):
         self._other_reads: OtherReads | None = None
 
     def begin_training(self, objects: Objects) -> None:
-        call = self._call
-        fields = call.context.protected.fields
-        is_restored = fields.is_restored_tensor
-        self._checks = ScriptChecks(
-            objects, call.generation_context, call.steps, is_restored, call.handled_names
-        )
+        self._checks = ScriptChecks(objects, self._call)
 
     def before_loop(self, objects: Objects) -> None:
         call = self._call
@@ -32,10 +27,15 @@ class CheckedCall(CallExtension):
             self._other_reads = OtherReads(watched, call.steps, call.handled_names)
 
     def begin_epoch(self, number: int) -> None:
+        if self._checks is not None:
+            self._checks.carried.num_epochs += 1
+            self._checks.is_due = True
         if self._new_code is not None:
             self._new_code.begin_epoch()
 
     def after_read(self) -> None:
+        if self._checks is not None:
+            self._checks.is_due = True
         if self._new_code is not None and not self._call.context.protected.result.is_returning:
             self._call.steps.leave_with(self._new_code.refusal())
 

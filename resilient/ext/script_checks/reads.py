@@ -56,8 +56,7 @@ class OtherReads:
         if name not in self._handled:
             line = (
                 f"the steps read a DataLoader over {name}, which would begin again after a fault: "
-                "read it through job.loader(), and pass the result to job.protect(). If the script "
-                f'restores its position, call job.mark_handled("{name}")'
+                "read it through job.loader(), and pass the result to job.protect()"
             )
             self._steps.leave_with(ConfigError(line))
 

@@ -454,6 +454,28 @@ def forgotten_optimizer(job):
     return fit_and_forget(job, "optimizer")
 
 
+def forever(items):
+    while True:
+        yield from items
+
+
+@row(refusal='\n  "held_out" at ')
+def endless_validation_stream(job):
+    def validate(batches):
+        return model(next(batches))
+
+    model, held_out = DDP(net()), forever(Points())
+    optimizer, loader = adam(model), loader_of(job)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(2):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+            if job.step == 99:
+                validate(held_out)
+    return {"model": model}
+
+
 @row(refusal="body.weight is already in a module that DistributedDataParallel has wrapped")
 def two_tasks_on_one_body(job):
     model = DDP(net())

@@ -21,7 +21,7 @@ from typing import Any
 import numpy
 import torch
 from numpy.lib.stride_tricks import as_strided
-from torch import Tensor, nn
+from torch import Tensor
 
 from resilient.core.state.encoding import is_pinned, wait_if_pinned
 from resilient.core.state.fingerprint import checksums_of, hash_of
@@ -31,7 +31,6 @@ from resilient.core.state.objects.walk import (
     CONTAINERS,
     GENERATORS,
     IS_CODE,
-    MAX_OPENED,
     NUM_SAMPLED,
     OPAQUE,
     UNREADABLE,
@@ -46,7 +45,7 @@ from resilient.core.state.objects.walk import (
     variables_of,
     walk,
 )
-from resilient.core.torch_private.tensors import local_tensor, module_dicts, version_of
+from resilient.core.torch_private.tensors import local_tensor, version_of
 
 MAX_BYTES, MAX_ITEMS = 32 << 20, 1 << 16
 """The sizes up to which all of an array, and all elements of a container, are compared."""
@@ -290,35 +289,10 @@ def _version_of(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else version_of(tensor)
 
 
-def glance_at(value: Any) -> tuple[int, Any]:
-    """Return the identity of a value, and a fingerprint of a few KiB if it is an array."""
-    return id(value), fingerprints([value], 1 << 12) if is_array(value) else length_of(value)
-
-
 def items_of(value: Any) -> Any:
     """Return the elements or the attributes of a value as a sequence."""
     is_container = issubclass(type(value), CONTAINERS)
     return elements_of(value) if is_container else list(attributes_of(value).values())
-
-
-def ids_in(values: Sequence[Any], depth: int = 4) -> set[int]:
-    """Return the identities of the objects that can change, and of those that they contain."""
-    by_id = {id(value): value for value in values if type(value) not in ATOMS}
-    ids, parts = set(by_id), []
-    for value in by_id.values():
-        if issubclass(type(value), nn.Module):
-            ids.update(map(id, module_parts(value)))
-        elif depth:
-            parts += items_of(value)[:MAX_OPENED]
-    return ids | ids_in(parts, depth - 1) if depth else ids
-
-
-def module_parts(module: nn.Module) -> list[Any]:
-    """Return the parameters and the submodules of a module, at all levels."""
-    params, submodules = module_dicts(module)
-    children = [child for child in submodules.values() if child is not None]
-    below = [part for child in children for part in module_parts(child)]
-    return [*params.values(), *children, *below]
 
 
 def has_pinned(value: Any, depth: int = 3) -> bool:

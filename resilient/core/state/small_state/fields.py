@@ -175,6 +175,17 @@ class ProtectedFields:
         """Return whether a recovery restores the changes of an object, or of a cell, in place."""
         return self.of_script.restores(value)
 
+    def is_known(self, value: Any) -> bool:
+        """Return whether an object is protected, or has existed at the beginning of the loop."""
+        scope = self.of_script.scope
+        return (scope is not None and id(value) in scope.reach.nodes) or self.is_restored(value)
+
+    def is_anchored(self, value: Any) -> bool:
+        """Return whether a restored object has held this one at an anchor. This takes a search."""
+        scope = self.of_script.scope
+        anchored = self._converter.anchored() + (scope.converter.anchored() if scope else [])
+        return any(value is other for _, other in anchored)
+
     def follow_modules(self, others: Iterable[Any]) -> None:
         """Watch the parts that the script has put into its modules since `attach`.
 

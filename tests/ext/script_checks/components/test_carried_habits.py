@@ -1,29 +1,34 @@
-"""The habits of ordinary training scripts: each is refused, suspected or accepted.
+"""The habits of ordinary training scripts: each is refused or accepted.
 
-A script gets a stand-in for the job, which only calls the check between its steps.
+A script gets a stand-in for the job, which only calls the check between its steps. Whatever
+its variables hold at `job.protect`, and at the first `job.epochs`, counts as restored.
 """
 
 import copy
-import functools
+import datetime
 import heapq
+import io
 import itertools
 import logging
 import random
 import sys
 import time
 from argparse import Namespace
-from collections import defaultdict
+from collections import Counter, OrderedDict, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 
+import numpy
 import pytest
 import torch
 from torch import nn
 from tqdm import tqdm, trange
 
 import resilient
-from resilient.core.checks import suspicions
-from resilient.ext.script_checks.carried import CarriedVariables, refusal_of
+from resilient.core.state.objects.walk import Classifier, walk
+from resilient.ext.script_checks.carried.loops import CarriedVariables
+from resilient.ext.script_checks.carried.refusal import refusal_of
 
 log = logging.getLogger(__name__)
 DATA = list(torch.arange(24.0).view(6, 4))
@@ -47,46 +52,86 @@ class Batches:
         self._job = job
 
     def __iter__(self):
-        for x in DATA:
+        return self.only_first(len(DATA))
+
+    def only_first(self, number=1):
+        for x in DATA[:number]:
+            if self._job is not None:
+                self._job.look()
             yield x
             if self._job is not None:
-                self._job.end_step()
+                self._job.step += 1
 
-    def only_first(self):
-        yield DATA[0]
-        self._job.end_step()
+
+class Fields:
+    def __init__(self, model, frame) -> None:
+        self._classifier = Classifier()
+        self._classifier.set_protected([model, *model.parameters()])
+        parts = walk("", [DATA, *frame.f_locals.values()], self._classifier.classify)
+        self._known = {id(part): part for _, part, _ in parts}
+
+    def is_known(self, value) -> bool:
+        return id(value) in self._known or self.is_restored_tensor(value)
+
+    def is_restored_tensor(self, value) -> bool:
+        return isinstance(value, torch.Tensor) and self._classifier.is_foreign(value)
+
+    def is_anchored(self, value) -> bool:
+        return False
 
 
 class FakeJob:
     __module__ = "resilient.api.job"
     rank = step = 0
-    epochs = staticmethod(range)
     section = staticmethod(nullcontext)
 
     def __init__(self) -> None:
         self.model = nn.Linear(4, 4)
 
     def protect(self, **objects) -> None:
-        self._check = CarriedVariables([self.model, *objects.values()], lambda value: False)
+        frame = sys._getframe(1)
+        frame = frame.f_back if frame.f_code.co_name == "loader" else frame
+        self._fields = Fields(self.model, frame)
+        protected = [self.model, *objects.values()]
+        self._check = CarriedVariables(frame, protected, self._fields, time.monotonic())
 
     def loader(self) -> Batches:
         self.protect(loader=(loader := Batches(self)))
         return loader
 
-    def end_step(self) -> None:
-        self.step += 1
-        if (found := self._check.look(sys._getframe(1), self.step)) is not None:
+    def epochs(self, number: int):
+        if not self.step:
+            self._fields.__init__(self.model, sys._getframe(1))
+        for epoch in range(number):
+            self._check.num_epochs += 1
+            yield epoch
+
+    def look(self) -> None:
+        if found := self._check.look(sys._getframe(1), self.step):
             raise Checked(found)
 
     def commit(self) -> None:
-        self.end_step()
+        self.step += 1
+        self.look()
 
     commit = FunctionType(commit.__code__, {"__name__": __module__})
 
 
-def expect(refused: str = "", suspected: str = "", advice: str = ""):
+for method in Batches.only_first, FakeJob.look, FakeJob.epochs:  # these are no part of a script
+    setattr(
+        Batches if method is Batches.only_first else FakeJob,
+        method.__name__,
+        FunctionType(
+            method.__code__, globals() | {"__name__": "resilient"}, None, method.__defaults__
+        ),
+    )
+
+
+def expect(refused: str = "", advice: str = "", step: int = 2):
+    """Register a script with the names in its refusal, which must come by this step."""
+
     def register(script):
-        EXPECTED[script] = sorted(refused.split()), sorted(suspected.split()), advice
+        EXPECTED[script] = sorted(refused.split()), advice, step
         return script
 
     return register
@@ -95,7 +140,7 @@ def expect(refused: str = "", suspected: str = "", advice: str = ""):
 # ---------------------------------------------------------------- loops over job.commit()
 
 
-@expect("it", advice="write `range(job.step, 9)`")
+@expect("it", advice="Write `range(job.step, 9)`")
 def a_schedule_from_the_count(job, model):
     job.protect()
     for it in range(9):
@@ -103,7 +148,7 @@ def a_schedule_from_the_count(job, model):
         job.commit()
 
 
-@expect("it", advice="write `trange(job.step + 1, 9)`")
+@expect("it", advice="Write `trange(job.step + 1, 9)`")
 def a_count_from_one(job, model):
     job.protect()
     bar = trange(1, 9, disable=True)
@@ -112,7 +157,7 @@ def a_count_from_one(job, model):
         job.commit()
 
 
-@expect("range", advice="write `range(job.step, 9)`")
+@expect("range", advice="Write `range(job.step, 9)`")
 def too_many_steps_after_a_fault(job, model):
     job.protect()
     for _ in range(9):
@@ -127,7 +172,7 @@ def data_from_its_beginning(job, model):
         job.commit()
 
 
-@expect(suspected="noise")
+@expect("noise")
 def data_from_a_generator(job, model):
     def noise():
         while True:
@@ -169,7 +214,7 @@ def a_count_that_does_not_end_the_loop(job, model):
             break
 
 
-@expect("stats", advice="change stats before this call")
+@expect("stats", advice="Move the change before that call")
 def a_change_after_the_commit(job, model):
     stats, best = resilient.State(count=0), resilient.State(loss=1.0)
     job.protect(stats=stats, best=best)
@@ -188,20 +233,19 @@ def show_step(step):
     log.info("step %d at %f", step, time.time())
 
 
-@expect(suspected="count_step torch.rand model")
+@expect("scheduler losses")
 def calls_after_the_commit(job, model):
-    stats = resilient.State(count=0)
-    job.protect(stats=stats)
+    scheduler = torch.optim.lr_scheduler.StepLR(torch.optim.SGD(model.parameters()), 1)
+    losses = []
+    job.protect(scheduler=scheduler)
     while job.step < 9:
-        while job.step < 5:
-            job.commit()
-            count_step(stats)
-            if torch.rand(()) < 0:
-                break
-        print(model(DATA[0]))
+        job.commit()
+        if job.step > 5:
+            scheduler.step()
+        losses.append(1.0)
 
 
-@expect(suspected="count_step stats")
+@expect()
 def a_commit_within_the_batches(job, model):
     stats = resilient.State(count=0, total=0)
     job.protect(stats=stats, loader=(loader := Batches(None)))
@@ -228,7 +272,7 @@ def only_reports_after_the_commit(job, model):
         show_step(job.step)
         bar.update(1)
         if job.step == 8:
-            torch.save(model.state_dict(), "model.pt")
+            torch.save(model.state_dict(), io.BytesIO())
         with job.section():
             model(torch.rand(4))
 
@@ -241,28 +285,166 @@ class Patience:
         self.best, self.num_bad = 1.0, 0
 
     def __call__(self, loss):
-        self.num_bad += loss >= self.best
-
-    def on_epoch_end(self, loss):
-        self(loss)
+        self.num_bad += loss >= self.best or 1
 
 
-class Owner:
-    def __init__(self):
-        self.stop = Patience()
-        self.decide = functools.partial(Patience.on_epoch_end, Patience())
-
-
-@expect("trainer.stop trainer.decide callbacks")
-def helpers_within_objects(job, model):
-    trainer, callbacks, loader = Owner(), [Patience()], job.loader()
+@expect("trainer callbacks order best", advice="Create it before the first loop", step=4)
+def objects_that_an_epoch_creates(job, model):
+    loader, early = job.loader(), SimpleNamespace(stop=Patience())
     for _ in job.epochs(2):
+        trainer, callbacks = SimpleNamespace(stop=Patience()), [Patience()]
+        order, best = list(range(99)), []
         for x in loader:
             loss = model(x).sum().item()
-        trainer.stop(loss)
-        trainer.decide(loss)
-        for callback in callbacks:
-            callback.on_epoch_end(loss)
+            if job.step == 3:
+                random.shuffle(order)
+                heapq.heappush(best, loss)
+                for callback in [*callbacks, trainer.stop, early.stop]:
+                    callback(loss)
+
+
+class MetricLogger:
+    def __init__(self):
+        self.meters = defaultdict(Meter)
+
+    def update(self, **values):
+        for name, value in values.items():
+            self.meters[name].update(value)
+
+    def log_every(self, iterable, period):
+        i, start, end, data_time = 0, time.time(), time.time(), Meter()
+        for item in iterable:
+            data_time.update(time.time() - end)
+            yield item
+            if i % period == 0:
+                log.info("%s", (i, self.meters, data_time.total, time.time() - start))
+            i += 1  # noqa: SIM113
+            end = time.time()
+
+
+@expect("it i metric_logger", advice="begin it at the `num_done` of the loader")
+def an_epoch_like_that_of_dino(job, model):
+    def train_one_epoch(data_loader, epoch):
+        metric_logger = MetricLogger()
+        for it, x in enumerate(metric_logger.log_every(data_loader, 10)):
+            it = 6 * epoch + it
+            metric_logger.update(loss=model(x * it).sum().item())
+        return metric_logger.meters
+
+    loader = job.loader()
+    for epoch in job.epochs(2):
+        train_one_epoch(loader, epoch)
+
+
+class Runner:
+    def __init__(self, model):
+        self.model, self.num_steps, self.hooks = model, 0, [Patience()]
+
+    def run_epoch(self, loader):
+        for idx, x in enumerate(loader):
+            self.hooks[0](self.model(x * idx).sum().item())
+            self.num_steps += 1
+
+
+@expect("idx")
+def a_runner_like_that_of_mmengine(job, model):
+    runner = Runner(model)
+    loader = job.loader()
+    for _ in job.epochs(2):
+        runner.run_epoch(loader)
+
+
+def sample_time():
+    return torch.rand(()).item()
+
+
+@expect("level")
+def what_looks_like_a_clock_or_a_cache(job, model):
+    loader = job.loader()
+    level, ids, args = 0.0, {}, Namespace(decay=0.9)
+    args.began_s = time.time()
+    for _ in job.epochs(2):
+        for x in loader:
+            level = args.decay * level + sample_time()
+            model(x * level * ids.setdefault(len(x), len(ids)))
+
+
+def validate(model, batches):
+    return model(next(batches))
+
+
+@expect("held_out data.rows", advice="begin a new pass")
+def iterators_that_later_steps_advance(job, model):
+    held_out, unused = forever(DATA), iter(DATA)  # noqa: F841
+    data = SimpleNamespace(rows=iter(DATA), unused=iter(DATA))
+    loader = job.loader()
+    for _ in job.epochs(2):
+        for _ in loader:
+            if job.step == 9:
+                validate(model, held_out)
+                validate(model, data.rows)
+
+
+STREAM = itertools.cycle(range(99))
+
+
+class Validator:
+    def __init__(self):
+        self.batches, self.unused = forever(DATA), iter(DATA)
+
+    def run(self, model):
+        return validate(model, self.batches) * next(STREAM)
+
+
+@expect(f"validator.batches {__name__}.STREAM", step=4)
+def iterators_that_only_a_helper_names(job, model):
+    validator = Validator()
+    loader = job.loader()
+    for _ in job.epochs(2):
+        for _ in loader:
+            if job.step == 3:
+                validator.run(model)
+
+
+@expect("other", advice="Pass it to job.protect()")
+def a_second_optimizer(job, model):
+    head = nn.Linear(4, 1)
+    other, plain = torch.optim.Adam(head.parameters()), torch.optim.SGD(head.parameters())
+    loader = job.loader()
+    for _ in job.epochs(2):
+        for x in loader:
+            head(x).sum().backward()
+            other.step()
+            plain.step()
+
+
+@expect("i rates", advice="Use the number of the epoch")
+def counts_beside_the_epochs(job, model):
+    loader, rates = job.loader(), [0.1, 0.01]
+    for i, (_, rate) in enumerate(zip(job.epochs(2), rates, strict=True)):
+        for x in loader:
+            model(x * i * rate)
+
+
+@expect("rate", step=4)
+def a_warm_up_that_ends_elsewhere(job, model):
+    loader, rate = job.loader(), 0.0
+    for _ in job.epochs(2):
+        for x in loader:
+            if job.step < 4:
+                rate = 0.1 * (job.step + 1) / 4
+            model(x * rate)
+
+
+@expect("num_bad", step=4)
+def an_option_that_the_loop_turns_on(job, model):
+    args = Namespace(counts=False)
+    loader, num_bad = job.loader(), 0
+    for _ in job.epochs(2):
+        for _ in loader:
+            vars(args).update(counts=job.step == 3)
+            if args.counts:
+                num_bad += 1
 
 
 @expect("previous target last_loss")
@@ -281,9 +463,15 @@ def variables_without_a_first_value(job, model):
         last_loss = loss  # noqa: F841
 
 
-@expect("best", "features")
+@expect("best")
 def variables_that_functions_assign(job, model):
-    loader, best, loss, features = job.loader(), None, None, None
+    loader = job.loader()
+    for _ in job.epochs(2):
+        _epoch_with_closures(job, model, loader)
+
+
+def _epoch_with_closures(job, model, loader):
+    best, loss, features = None, None, None
 
     def compute():
         nonlocal loss
@@ -299,11 +487,10 @@ def variables_that_functions_assign(job, model):
         features = output
 
     model.register_forward_hook(keep)
-    for _ in job.epochs(2):
-        for x in loader:  # noqa: B007
-            compute()
-            remember()
-            log.info("%s", (loss, best, features))
+    for x in loader:  # noqa: B007
+        compute()
+        remember()
+        log.info("%s", (loss, best, features))
 
 
 @expect("DATA labels")
@@ -312,16 +499,6 @@ def other_data_beside_the_loader(job, model):
     for _ in job.epochs(2):
         for x, unlabelled, label in zip(loader, itertools.cycle(DATA), labels):
             model(x + unlabelled + label)
-
-
-@expect("order best")
-def changes_by_functions(job, model):
-    loader, order, best = job.loader(), list(range(4)), []
-    for _ in job.epochs(2):
-        random.shuffle(order)
-        for x in loader:
-            loss = model(x[order]).sum().item()
-        heapq.heappush(best, loss)
 
 
 class CenteredLoss(nn.Module):
@@ -334,11 +511,11 @@ class CenteredLoss(nn.Module):
         return output - self.center
 
 
-@expect("criterion projection", "teacher table")
-def modules_and_caches_with_state(job, model):
-    loader, criterion, teacher = job.loader(), CenteredLoss(), nn.BatchNorm1d(2)
-    projection, table = None, {}
+@expect("criterion projection teacher table")
+def modules_and_caches_of_an_epoch(job, model):
+    loader, projection = job.loader(), None
     for _ in job.epochs(2):
+        criterion, teacher, table = CenteredLoss(), nn.BatchNorm1d(2), {}
         for x in loader:
             if projection is None:
                 projection = torch.randn(4)
@@ -348,7 +525,7 @@ def modules_and_caches_with_state(job, model):
             teacher(x.view(2, 2))
 
 
-@expect("total history")
+@expect("total")
 def a_second_phase(job, model):
     loader = job.loader()
     for _ in job.epochs(1):
@@ -378,7 +555,7 @@ def easy_samples(model):
     return [index for index, x in enumerate(DATA) if model(x).sum() > -9]
 
 
-@expect(suspected="easy mood")
+@expect("easy")
 def results_of_the_model_that_are_no_tensors(job, model):
     job.protect(loader=(loader := job.loader()))
     easy = easy_samples(model)
@@ -401,7 +578,7 @@ def a_closure_of_each_step(job, model):
             closure()
 
 
-@expect("start teacher score", advice="Compute start before job.protect()")
+@expect("start", advice="Compute it before job.protect()")
 def copies_of_restored_weights(job, model):
     first, loader = copy.deepcopy(model), Batches(job)
     job.protect(loader=loader)
@@ -417,7 +594,7 @@ def copies_of_restored_weights(job, model):
     return score
 
 
-@expect("lines seen is_first")
+@expect("is_first")
 def what_looks_harmless(job, model):
     loader, lines, seen, is_first = job.loader(), [], set(), True
 
@@ -441,27 +618,6 @@ def what_looks_harmless(job, model):
 # ---------------------------------------------------------------- harmless habits
 
 
-class Stopwatch:
-    def __init__(self):
-        self.total_s, self.num_calls = 0.0, 0
-
-    def __enter__(self):
-        self.began_s = time.perf_counter()
-
-    def __exit__(self, *_):
-        self.total_s += time.perf_counter() - self.began_s
-        self.num_calls += 1
-
-    def lap(self):
-        self.__exit__()
-
-    @property
-    def mean_s(self):
-        if not self.num_calls:
-            return 0.0
-        return self.total_s / self.num_calls
-
-
 class Meter:
     total = count = 0
 
@@ -470,55 +626,94 @@ class Meter:
         self.count += n
 
 
+class Lazy(OrderedDict):
+    """Stands for a mapping that imports a module for each value that is read."""
+
+    def _refuse(self, *_):
+        raise AssertionError("a method of this object was called")
+
+    values = items = keys = __iter__ = __getitem__ = __len__ = __eq__ = __getattr__ = _refuse
+
+
+def now():
+    return time.perf_counter()
+
+
 @expect()
 def measurements_of_the_machine(job, model):
-    loader, forward, whole, data_time = job.loader(), Stopwatch(), Stopwatch(), Meter()
-    peak, num_tokens, began_s = 0, 0, time.time()
-    whole.__enter__()
+    loader = job.loader()
+    peak, num_tokens, waited_s, began_s, marked_s = 0, 0, 0.0, time.time(), None
+    ended_s, today = now(), datetime.datetime.now()
     for _ in job.epochs(2):
+        data_time, waits, times = Meter(), Counter(), []
         for x in loader:
             data_time.update(time.time() - began_s)
-            with forward:
-                model(x)
-            whole.lap()
+            wait_s = now() - ended_s
+            waited_s += wait_s
+            waits["data"] += wait_s
+            times.append(datetime.datetime.now() - today)
+            if job.step == 4:
+                marked_s = now()
             peak = max(peak, torch.cuda.max_memory_allocated() // 2**20)
             num_tokens += x.numel()
-            log.info("%s", (forward.mean_s, peak, num_tokens / (time.time() - began_s)))
-
-
-class Table:
-    def __init__(self):
-        self.sums, self.count = defaultdict(float), 0
-
-    def record(self, key, value):
-        self.sums[key] += value
-        self.count += 1
-
-    def dump(self):
-        log.info("%s", (self.sums, self.count))
-        self.sums.clear()
-        self.count = 0
+            log.info("%s", (marked_s, waits, peak, num_tokens / (time.time() - began_s)))
+            ended_s, today = now(), datetime.datetime.now()
 
 
 @expect()
-def buffers_that_each_step_empties(job, model):
-    loader, lines, table = job.loader(), [], Table()
+def objects_that_exist_before_the_loop(job, model):
+    loader = job.loader()
+    meter, cache, total, draws = Meter(), {}, torch.zeros(4), numpy.random.default_rng(0)
+    for _ in job.epochs(2):
+        both, lazy = [meter, cache], Lazy(first=1)
+        for x in loader:
+            both[0].update(cache.setdefault(job.step, draws.random()))
+            total += x * (lazy is None)
+
+
+@expect()
+def what_each_step_leaves_as_it_was(job, model):
+    loader, lines, static, step_loss, mask = job.loader(), [], torch.zeros(4), 0.0, None
 
     def flush():
         log.info("%s", lines)
         del lines[:]
 
     for _ in job.epochs(2):
-        for x in loader:
-            lines.append(model(x))
-            table.record("loss", 1.0)
+        for x in tqdm(loader, file=io.StringIO()):
+            if mask is None:
+                mask = torch.ones(x.shape[0], device=x.device)
+            static.copy_(x)
+            lines.append(model(static * mask))
+            step_loss += x.sum().item()
             flush()
-            table.dump()
+            if loader is not None and hasattr(loader, "step_due") is not None:
+                step_loss = 0
+
+
+@expect()
+def flags_bars_and_work_in_the_background(job, model):
+    loader, is_done, future, count = job.loader(), False, None, job.step
+    with ThreadPoolExecutor(1) as pool:
+        for _ in job.epochs(3):
+            bar = tqdm(loader, file=io.StringIO())
+            for x in bar:
+                bar.set_postfix(loss=model(x * count).sum().item())
+                count += 1
+                if job.step >= 8:
+                    is_done = True
+                    break
+            if future is not None:
+                future.result()
+            future = pool.submit(len, DATA)
+            if is_done:
+                break
 
 
 @expect()
 def messages_that_are_printed_once(job, model):
-    loader, is_first, seen = job.loader(), True, set()
+    seen = set()
+    loader, is_first = job.loader(), True
     for _ in job.epochs(2):
         for x in loader:
             if is_first and job.rank == 0:
@@ -530,7 +725,7 @@ def messages_that_are_printed_once(job, model):
                 log.info("a new length")
 
 
-@expect(suspected="rate")
+@expect()
 def a_warm_up(job, model):
     loader, rate = job.loader(), 0.1
     for _ in job.epochs(2):
@@ -546,7 +741,7 @@ def options_that_are_off(job, model):
     loader, average, phase, num_bad, rate, num_steps, sign = job.loader(), None, "b", 0, 1.0, 0, 1
     for epoch in job.epochs(2):
         if epoch == 1 and phase == "a":
-            sign = -1
+            rate = 0.5
         if epoch >= 1 and phase == "b":
             sign = -1
         for x in loader:
@@ -614,35 +809,34 @@ class VectorEnv:
     __module__ = "gymnasium.vector"
 
     def __init__(self, envs) -> None:
-        self.envs, self.num_steps = envs, 0
+        self.envs, self.observations = envs, numpy.zeros(2)
 
     def step(self) -> None:
-        self.num_steps += 1
+        self.observations += 1
 
 
-@expect("unprotected", suspected="envs")
+@expect("late")
 def environments_of_a_library(job, model):
-    envs, unprotected = VectorEnv([sim := Namespace()]), VectorEnv([Namespace()])
-    job.protect(sim=sim)
-    for _ in range(job.step, 9):
-        envs.step()
-        unprotected.step()
-        job.commit()
+    envs, loader = VectorEnv([Namespace()]), job.loader()
+    for _ in job.epochs(2):
+        late = VectorEnv([Namespace()])
+        for _ in loader:
+            envs.step()
+            late.step()
 
 
-def _run(script) -> None:
-    job = FakeJob()
+def _run(script, job) -> None:
     script(job, job.model)
 
 
 @pytest.mark.parametrize("script", EXPECTED, ids=lambda script: script.__name__)
-def test_a_habit_is_refused_suspected_or_accepted(script, request):
-    suspicions.clear()
-    request.addfinalizer(suspicions.clear)
-    run = FunctionType(_run.__code__, {"__name__": "resilient.api.train", "FakeJob": FakeJob})
-    with pytest.raises(Checked) as checked:
-        run(script)
-    found = checked.value.args[0]
-    *names, advice = EXPECTED[script]
-    assert [sorted(its.name for its in found), sorted(suspicions.found)] == names
+def test_a_habit_is_refused_or_accepted(script):
+    names, advice, step = EXPECTED[script]
+    job, found = FakeJob(), []
+    try:
+        FunctionType(_run.__code__, {"__name__": "resilient.api.train"})(script, job)
+    except Checked as checked:
+        found = checked.args[0]
+    assert sorted(row.name for row in found) == names
     assert advice in refusal_of(found)
+    assert job.step <= step if found else job.step > 2

@@ -4,10 +4,9 @@ import contextlib
 import itertools
 from typing import Any
 
-import numpy
 import pytest
 import torch
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader
 
 import resilient
 from resilient.core.protocol.model import ResumePoint
@@ -70,29 +69,6 @@ def test_a_read_of_the_original(capfd, make, moves, reads):
     with pytest.raises(SystemExit) if moves and reads else contextlib.nullcontext():
         main()
     assert ("loader directly" in capfd.readouterr().err) == (moves and reads)
-
-
-@pytest.mark.parametrize("rebuild", [False, True])
-@pytest.mark.parametrize("is_protected", [False, True])
-def test_a_write_into_a_large_array_that_only_a_killed_rank_may_make(
-    capfd, monkeypatch, rebuild, is_protected
-):
-    monkeypatch.undo()  # see `loops_may_carry_observations`
-
-    @resilient.train
-    def main(job):
-        data = Subset(range(1000), numpy.arange(1000))
-        loader = job.loader(DataLoader(data, 250), rebuild=rebuild)
-        optimizer = protect(job, loader, **{"indices": data.indices} if is_protected else {})
-        for _ in job.epochs(1):
-            for _ in loader:
-                optimizer.step()
-                if job.rank == 7:
-                    loader.dataset.indices[3] = 0
-
-    with contextlib.nullcontext() if is_protected else pytest.raises(SystemExit):
-        main()
-    assert ("carries loader.dataset.indices" in capfd.readouterr().err) != is_protected
 
 
 @pytest.mark.parametrize("rebuild", [False, True])

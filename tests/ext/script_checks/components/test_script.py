@@ -154,19 +154,22 @@ class ProtectsAKeptDataLoader(Script):
         return DataLoader(DATA, 8)
 
 
-class ForgetsTheScheduler(Script):
+class CreatesTheSchedulerLate(Script):
     def protect(self, job, *, optimizer, **objects):
-        self.scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+        self.optimizer = optimizer
         job.protect(optimizer=optimizer, **objects)
 
+    def after_backward(self, job, model):
+        self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 1)
 
-class ForgetsTheAverage(Script):
-    def protect(self, job, *, model, **objects):
-        self.average = torch.optim.swa_utils.AveragedModel(model)
-        job.protect(model=model, **objects)
+
+class ForgetsTheScaler(Script):
+    def protect(self, job, **objects):
+        self.scaler = torch.amp.GradScaler("cpu")
+        job.protect(**objects)
 
     def after_backward(self, job, model):
-        self.average.update_parameters(model)
+        self.scaler.scale(torch.ones(()))
 
 
 class ForgetsTheNames(Script):
@@ -202,8 +205,8 @@ MISTAKES: dict[Callable[[], Script], str] = {
     TrainsTwiceInAnEpoch: "it may train on it only once",
     KeepsTheLoaderOfAnEarlierEpoch: "For another loader in each epoch",
     ProtectsAKeptDataLoader: "before it, and read that loader in the loop",
-    ForgetsTheScheduler: "a fault would reset the StepLR, because it is not protected",
-    ForgetsTheAverage: "a fault would reset the AveragedModel, because it is not protected",
+    CreatesTheSchedulerLate: "a fault would reset the StepLR, because it is not protected",
+    ForgetsTheScaler: "a fault would reset the GradScaler, because it is not protected",
     ForgetsTheNames: "write job.protect(model=model, optimizer=optimizer, loader=loader)",
     CountsInText: "the number of epochs or steps must be a whole number",
     ExitsItself: "Use `return` to end the function",
@@ -428,7 +431,7 @@ def test_batches_without_an_optimizer_step_belong_to_the_next_step(capfd):
 
 
 @pytest.mark.parametrize("reads_ahead", [False, True])
-def test_a_wrapper_that_reads_ahead_is_suspected(suspected, reads_ahead):
+def test_a_wrapper_that_reads_ahead_is_refused(capfd, reads_ahead):
     def in_pairs(loader):
         batches = iter(loader)
         if reads_ahead:
@@ -447,8 +450,9 @@ def test_a_wrapper_that_reads_ahead_is_suspected(suspected, reads_ahead):
                 optimizer.step()
                 optimizer.zero_grad()
 
-    main()
-    assert ("prefetched batches" in suspected) == reads_ahead
+    with pytest.raises(SystemExit, match="2") if reads_ahead else nullcontext():
+        main()
+    assert ("reads the loader ahead" in capfd.readouterr().err) == reads_ahead
 
 
 def test_exact_refuses_a_communication_hook(capfd):

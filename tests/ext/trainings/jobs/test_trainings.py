@@ -262,14 +262,18 @@ def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader, stats = job.loader(torch.ones(12, 1), 1), resilient.State(total=0)
-    more = dict.fromkeys(sys.argv[1:], stats)
+    more, total = dict.fromkeys(sys.argv[1:], stats), 0
+    is_corrected = bool(more)
     job.protect(model=model, optimizer=optimizer, loader=loader, **more)
     for _ in job.epochs(1):
         for x in loader:
             model(x).backward()
             optimizer.step()
             optimizer.zero_grad()
-            stats.total += 1
+            if is_corrected:
+                stats.total += 1
+            else:
+                total += 1
     print(f"{stats.total}\\n", end="")
 main()
 """
@@ -279,7 +283,7 @@ main()
 def test_a_script_that_is_refused_for_a_sum_has_all_of_it_after_its_correction(launch, launcher):
     keywords = {"script": launcher.script(SUMS), "num_ranks": 2}
     run = launch("--checkpoint-dir=state", **keywords).wait()
-    assert run.code == 2 and run.stderr.count("carries stats") == 1, run.text()
+    assert run.code == 2 and run.stderr.count('"total" at') == 1, run.text()
     run = launch("--checkpoint-dir=state", arguments=["stats"], **keywords).wait()
     assert (run.code, run.stdout) == (0, "6\n6\n"), run.text()
 

@@ -132,7 +132,7 @@ def test_a_forgotten_variable_in_a_cell_is_refused(start: Start):
         "linecache.cache['<cell>'] = len(text), None, text.splitlines(True), '<cell>'\n"
         "exec(compile(text, '<cell>', 'exec'))"
     )
-    assert "the loop at <cell>:10 carries count" in start(as_in_ipython).wait_output()
+    assert '"count" at <cell>:11' in start(as_in_ipython).wait_output()
 
 
 FAILING = """

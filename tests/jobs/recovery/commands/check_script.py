@@ -98,7 +98,7 @@ def main(job):
     dropout.large = torch.zeros(1 << 19 if "no-buffer" in HABITS else 1)
     parts = types.SimpleNamespace(model=model, optimizer=optimizer)
     given = {"parts": parts} if "nested" in HABITS else vars(parts)
-    job.mark_handled("count", *["average"] * ("refused" not in HABITS))
+    job.mark_handled("average", *["count"] * ("refused" not in HABITS))
     job.protect(**given, loader=loader, stats=stats, saver=saver)
     is_resumed = job.generation == 0 and os.path.exists("own.pt")
     count = 1

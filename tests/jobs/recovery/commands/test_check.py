@@ -101,8 +101,8 @@ def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_run
 
 @pytest.mark.slow
 def test_a_script_that_the_job_refuses_fails_the_check(check):
-    code, _, text = check(TWO, "--steps=4", SCRIPT, "average", "refused")
-    assert code != 0 and "carries average" in text, text
+    code, _, text = check(TWO, "--steps=4", SCRIPT, "refused")
+    assert code != 0 and '"count" at' in text, text
 
 
 @pytest.mark.slow

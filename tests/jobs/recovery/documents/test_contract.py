@@ -84,7 +84,7 @@ def with_plain_torch() -> list[list[float]]:
 
 
 def assert_right(run: Run) -> None:
-    assert run.code == 0 and "values" not in run.stderr and "carries" not in run.stderr, run.text()
+    assert run.code == 0 and "values" not in run.stderr, run.text()
     logs = dict(map(json.loads, run.stdout.splitlines()))
     for rank, expected in enumerate(with_plain_torch()):
         assert logs[rank] == pytest.approx(expected, rel=1e-12), run.text()
