@@ -193,7 +193,7 @@ class DiskChecks:
         num_lost = state.generation.step - on_disk
         is_given_up = state.is_distrusted or state.doubts_durable
         has_code = state.outcome is Outcome.NOT_SAVED or state.is_provisional
-        is_repeated = "because the last one was not finished" in state.ending.reason
+        is_repeated = "will be repeated" in state.ending.reason
         is_given_up |= is_repeated and not (state.plan and state.plan.generation in self._paused)
         if num_lost <= 0 or is_given_up or (has_code and " lost, because" in state.ending.reason):
             return None

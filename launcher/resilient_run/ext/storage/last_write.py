@@ -345,7 +345,8 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
 def _is_cut_short(state: JobState) -> bool:
     """Return whether a stop has had to interrupt a step, such as one with a long section. The
     newest memory checkpoint is then the newest state from which the training can continue."""
-    return not state.recovery.faults and state.has_memory_checkpoint and _num_lost_steps(state) > 0
+    has_other_cause = state.recovery.faults or state.is_provisional
+    return not has_other_cause and state.has_memory_checkpoint and _num_lost_steps(state) > 0
 
 
 def _num_lost_steps(state: JobState) -> int:
