@@ -39,9 +39,10 @@ from resilient_run.core.decisions.job.handlers import failures as failure_handle
 from resilient_run.core.decisions.members import donors, waits
 from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import policy as machines_policy
+from resilient_run.ext.machines import trials
 from resilient_run.ext.machines.messages import OpenTrials
 from resilient_run.ext.nan.messages import NanHistory
-from resilient_run.ext.storage import scans
+from resilient_run.ext.storage import last_write, scans
 from resilient_run.ext.storage.node_policy import (
     WatchedWriters,
 )
@@ -479,6 +480,18 @@ def a_node_is_frozen_while_its_script_has_notice(patch: pytest.MonkeyPatch) -> N
         return right(state, event, now_s)
 
     wrap(patch, node_stop, "end_notice_if_due", end_notice)
+
+
+@story(Outcome.DRAINED)
+def a_stop_comes_on_probation(patch: pytest.MonkeyPatch) -> None:
+    """The job blames an interruption for the steps that it gives up, although its ranks paused."""
+    patch.setattr(last_write, "_is_cut_short", lambda state: True)
+
+
+@story(Outcome.DONE)
+def a_job_that_begins_again_has_a_stale_mount(patch: pytest.MonkeyPatch) -> None:
+    """The job keeps the node, because the others have no state. But this node has none either."""
+    patch.setattr(trials, "too_few", lambda *_: "no state")
 
 
 @story(Outcome.OUTAGE)

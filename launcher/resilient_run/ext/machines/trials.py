@@ -36,7 +36,12 @@ from resilient.ext.machines.messages import (
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.orders import wait_for_killed
 from resilient_run.core.decisions.members.membership import choose_members
-from resilient_run.core.decisions.members.next_members import find_state, next_step
+from resilient_run.core.decisions.members.next_members import (
+    best_members,
+    find_state,
+    next_step,
+    too_few,
+)
 from resilient_run.core.decisions.members.standby import standby_nodes
 from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import exchange, standing
@@ -183,8 +188,11 @@ def _to_standby_nodes(state: JobState, case: Case) -> Sequence[Trial]:
     if state.doubts_durable:  # the other nodes may well be able to read the checkpoint
         state = replace(state, durable_step=state.durable_step or state.doubted_step)
     trials = [Trial.of_suspect(node, case.finding) for node in sorted(case.nodes)]
-    step = next_step(state.updated(OpenTrials, trials=(*state[OpenTrials].trials, *trials)))
-    newest = find_state(state, choose_members(state)).resume_point
+    after = state.updated(OpenTrials, trials=(*state[OpenTrials].trials, *trials))
+    if not state.roster.inside and next_step(state) is None:  # so there is no step to lose
+        chosen = best_members(after)
+        return () if too_few(after, chosen, chosen.coming) else trials
+    step, newest = next_step(after), find_state(state, choose_members(state)).resume_point
     return trials if step is not None and (newest is None or step >= newest.step) else ()
 
 
