@@ -144,7 +144,7 @@ MUTANTS = {
         killer=CHECKPOINTS + "test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one",
     ),
     "a shard overwrites its last whole checkpoint": Mutant(
-        "resilient/core/state/copies/memory_checkpoint.py",
+        "resilient/core/state/copies/slot_writer.py",
         old="free -= self._kept_slots(task)",
         new="pass",
         killer=CHECKPOINTS + "test_a_shard_never_overwrites_the_only_whole_step",
@@ -156,7 +156,7 @@ MUTANTS = {
         killer=CHECKPOINTS + "test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one",
     ),
     "a slot keeps its label while it is overwritten": Mutant(
-        "resilient/core/state/copies/memory_checkpoint.py",
+        "resilient/core/state/copies/slot_writer.py",
         old="        memory.erase(slot)\n",
         new="",
         killer=CHECKPOINTS + "test_an_unconfirmed_copy_is_no_checkpoint_and_spares_the_newest",

@@ -27,7 +27,7 @@ import torch
 from resilient.core import extensions
 from resilient.core.process_title import set_process_title
 from resilient.core.protocol.node_memory.images import Image, NodeMemory
-from resilient.core.state.copies.memory_checkpoint import SlotContent, read_slot
+from resilient.core.state.copies.slot_writer import SlotContent, read_slot
 from resilient_run.core.helpers import peer_checkpoint
 
 POLL_S = 0.01

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from resilient.core.protocol.node_memory.images import NodeMemory
-from resilient.core.state.copies.memory_checkpoint import SlotContent
+from resilient.core.state.copies.slot_writer import SlotContent
 from resilient.core.state.disk import checkpoint_writer
 from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.encoding import decode

@@ -5,6 +5,8 @@ roles.py           which rank copies which shard
 shares.py          which tensors, if a shard has replicas on its node
 schedule.py        at which steps
 slots.py           the memory; pinning.py lets a GPU write to it
+budget_watch.py    gives it up if the node needs it
+slot_writer.py     begins the copies
 copier.py          the copies in progress
 held_image.py          the result of a training, and the state for a new process
 part_files.py          the bytes that all checkpoints and held images share

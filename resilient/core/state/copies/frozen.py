@@ -3,7 +3,7 @@
 These *frozen* parameters have a file of their own, whose name has a digest of their values. **A
 place that already has this file does not get it again:**
 
-* A slot in the memory of the node keeps it at its beginning; see memory_checkpoint.py.
+* A slot in the memory of the node keeps it at its beginning; see slot_writer.py.
 * The next node takes it from an earlier copy; see peer_checkpoint.py.
 * A checkpoint on disk gets a hard link to it, and a bucket copies it; see checkpoint_folder.py.
 

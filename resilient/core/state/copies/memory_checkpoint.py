@@ -6,28 +6,21 @@ else sees a copy until the rank calls `confirm`,** when it knows that all ranks 
 step. `wait_for_copies` precedes the next change of the state. A checkpoint on disk also begins as
 such a copy, which the writer process then writes to disk.
 
-`MemoryCheckpoints` joins three parts: the `MemorySchedule` decides when, the `CopySlots` have the
-memory, and the `Copier` has the copies in progress. Replicas divide the work; see shares.py.
-
-The budget of the node may shrink between two steps, as in an evaluation. So a thread watches it
-while the rank trains, and shares a lock with the methods that use the slots.
+`MemoryCheckpoints` joins these parts: the `MemorySchedule` decides when, the `CopySlots` have the
+memory, the `SlotWriter` begins the copies, and the `Copier` has those in progress. The
+`BudgetWatch` takes slots away, so the methods that use them hold its lock.
 """
 
 import math
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import wraps
-from typing import Concatenate, NamedTuple
+from typing import Concatenate
 
 from resilient.core.protocol.model import ResumePoint, StateCopy, Version
 from resilient.core.protocol.node_memory.budget import Turn
 from resilient.core.protocol.node_memory.images import (
-    BROKEN,
-    MAX_SHARES,
     SLOTS_PER_SHARD,
-    WRITING,
     Image,
     NodeMemory,
     is_received,
@@ -36,8 +29,8 @@ from resilient.core.protocol.setbacks import (
     CopyInterval,
     Setbacks,
 )
-from resilient.core.state.copies.copier import Copier, Copy, ReadBack
-from resilient.core.state.copies.part_files import PartImage, read_image
+from resilient.core.state.copies.budget_watch import BudgetWatch
+from resilient.core.state.copies.copier import Copier
 from resilient.core.state.copies.roles import (
     CopyRole,
     CopyTask,
@@ -54,77 +47,14 @@ from resilient.core.state.copies.schedule import (
     MemorySchedule,
     Readiness,
 )
-from resilient.core.state.copies.shares import Share, propose, proposed_slots, share_of
-from resilient.core.state.copies.slots import CopySlots, MappedSlot
-from resilient.core.state.encoding import decode, encode
+from resilient.core.state.copies.slot_writer import SlotWriter, read_slot
+from resilient.core.state.copies.slots import CopySlots
 from resilient.core.state.extension import CopyCheck
 from resilient.core.state.parts import Part
-from resilient.core.state.threads import start_thread
 from resilient.core.state.watch import WriteWatch
 from resilient.errors import CheckpointMissing
 
 _POLL_S = 0.005
-_WATCH_S = 0.1  # the agent measures a nearly full node as often
-
-
-class SlotContent(NamedTuple):
-    """The content of a slot, which is the image of a part; see part_files.py.
-
-    Attributes:
-        part: the state, as it is written to disk. Its tensors are in the slot.
-        request: tells the writer process where to store the part. None: it stays in memory.
-        began_ns: the value of `time.monotonic_ns()` when the copy began.
-    """
-
-    part: Part
-    request: bytes | None
-    began_ns: int
-
-
-def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
-    """Return the content of a slot without copying it. It is valid until the slot is written."""
-    part, attachment = read_image(memory.read(slot, num_bytes))
-    return SlotContent(part, *decode(attachment, tuple[bytes | None, int]))
-
-
-@dataclass
-class _Round:
-    """What a rank knows about the newest checkpoint on which the ranks have agreed.
-
-    Attributes:
-        divided: the slot of each shard whose copy has shares.
-        copies: those of this rank, by shard.
-        is_confirmed: the rank has called `confirm`.
-        has_met: the ranks have agreed again since, so each one has begun its copies.
-        is_published, is_submitted: the share of a first replica was good, and was for the disk.
-    """
-
-    step: int
-    divided: dict[int, int] = field(default_factory=dict)
-    copies: dict[int, Copy] = field(default_factory=dict)
-    is_confirmed: bool = False
-    has_met: bool = False
-    is_published: bool = False
-    is_submitted: bool = False
-
-
-def _copy(
-    share: Share,
-    part: Part,
-    image: PartImage,
-    slot: MappedSlot,
-    watch: WriteWatch | None,
-    checks: Sequence[CopyCheck],
-    done: Callable[[str], None],
-) -> Copy:
-    """Begin to write a share of an image to a slot."""
-    for start, piece in share.pieces:
-        if isinstance(piece, bytes):
-            slot.data[start : start + len(piece)] = piece
-    names = [name for name in share.names if watch and name in watch]
-    names = [name for name in names if not part.tensors[name].is_cpu]
-    read_back = ReadBack(watch, names, part, image, slot.data) if watch and names else None
-    return Copy(part.manifest.step, slot.pairs(share.pieces), read_back, checks, done)
 
 
 def _locked[**P, R](
@@ -134,7 +64,7 @@ def _locked[**P, R](
 
     @wraps(method)
     def locked(self: MemoryCheckpoints, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        with self._lock:
+        with self._watch.lock:
             return method(self, *args, **kwargs)
 
     return locked
@@ -172,10 +102,12 @@ class MemoryCheckpoints:
         self._role = CopyRole()
         self._racks: Sequence[int] = ()  # of each rank
         self._cost_s = 0.0
-        self._round = _Round(-1, is_confirmed=True)
-        self._may_divide = True  # False after the share of another replica has failed
-        self._lock = threading.RLock()
-        self._watch: tuple[threading.Thread, threading.Event] | None = None  # and its end
+        self._writer = self._new_writer()
+        self._watch = BudgetWatch(memory, self._slots, self.is_aborted)
+
+    def _new_writer(self) -> SlotWriter:
+        parts = self.memory, self._role, self._slots, self.copier
+        return SlotWriter(*parts, self._kept_slots, self._note, self.is_aborted)
 
     # ------------------------------------------------------------ when
 
@@ -203,7 +135,7 @@ class MemoryCheckpoints:
         self.discard()
         role = self._role = role_of(rank, places, racks, has_copies=copy_every != 0)
         self._racks = racks or [node for node, _ in places]
-        self._cost_s, self._round, self._may_divide = 0.0, _Round(-1, is_confirmed=True), True
+        self._cost_s, self._writer = 0.0, self._new_writer()
         self._slots.enter(role)
         self.schedule = MemorySchedule(
             role,
@@ -266,11 +198,7 @@ class MemoryCheckpoints:
 
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
-        return self.schedule.is_due(step) and not self._is_open(step)
-
-    def _is_open(self, step: int) -> bool:
-        """Return whether the ranks have agreed on a checkpoint of this step, without `confirm`."""
-        return step == self._round.step and not self._round.is_confirmed
+        return self.schedule.is_due(step) and not self._writer.is_open(step)
 
     def note_cost(self, seconds: float) -> None:
         """Note the time that the training thread has spent on the last checkpoint."""
@@ -292,16 +220,10 @@ class MemoryCheckpoints:
         if step >= self.schedule.first_step + WARM_UP_STEPS:
             self.memory.ledger.note_training()
         self._slots.prepare_again()
-        cost_s = self._cost_s + sum(copy.waited_s for copy in self._round.copies.values())
-        progress, role = self._copy_progress(step), self._role
+        cost_s = self._cost_s + self._writer.waited_s
+        progress, role = self._writer.progress(step, self._has_pending), self._role
         usable = {shard: self._slots.usable(shard) for shard in role.tasks}
-        for shard, task in role.all_tasks.items():
-            if task.num_shares > 1:
-                # A copy that has already begun for the disk also becomes the memory checkpoint.
-                has_begun = any(copy.step == step for copy in self.copier.to(task.pool))
-                may_divide = self._may_divide and (task.share or not has_begun)
-                slots = usable.get(shard, task.pool) if may_divide else ()
-                propose(self.memory, task, sizes[shard], slots)
+        self._writer.propose(step, sizes, usable)
         slots_of_tasks = (usable[s] | self._kept_slots(task) for s, task in role.tasks.items())
         return Readiness(
             self._slots.status,
@@ -335,30 +257,9 @@ class MemoryCheckpoints:
             found[shard] = next((image for image in images if image.turn == turn), None)
         return found
 
-    def _copy_progress(self, step: int) -> int:
-        """Return the progress of this rank's copies, except for one of this step for the disk."""
-        turn, last = self.schedule.pending, self._round
-        older = [copy for copy in self.copier.to(self._role.own) if copy.step != step]
-        if any(copy.is_running for copy in (*older, *last.copies.values())):
-            return RUNNING
-        if turn is None or all(self._images_of(turn).values()):
-            return DONE
-        if self._awaits_shares() or (last.is_published and not last.has_met):
-            return RUNNING
-        if last.is_published:
-            self._may_divide = False
-        if last.is_submitted:
-            self._note(f"checkpoint of step {last.step} was not written: a replica has failed")
-            last.is_submitted = False
-        return FAILED
-
-    def _awaits_shares(self) -> bool:
-        """Return whether a replica is still writing its share of the last checkpoint."""
-        return any(WRITING in self.memory.marks(slot) for slot in self._round.divided.values())
-
-    def _wait_for_shares(self) -> None:
-        while self._awaits_shares() and not self.is_aborted():
-            time.sleep(_POLL_S)
+    def _has_pending(self) -> bool:
+        """Return whether the node has this rank's images of the checkpoint that has begun last."""
+        return (turn := self.schedule.pending) is None or all(self._images_of(turn).values())
 
     def _transfer_progress(self, of_copy: int) -> int:
         """Return the progress of this rank's shards on their way to the next node."""
@@ -378,7 +279,7 @@ class MemoryCheckpoints:
     def is_sending(self) -> bool:
         """Wait for the copy of this rank, and return whether one is on its way to the next node."""
         self.copier.join()
-        self._wait_for_shares()
+        self._writer.wait_for_shares()
         return self._transfer_progress(DONE) == RUNNING
 
     @_locked
@@ -401,19 +302,8 @@ class MemoryCheckpoints:
             self.memory.set_interval(schedule.choice or CopyInterval(0, 0.0, 0.0, 0.0))
             if schedule.kept and min(schedule.kept)[0] == schedule.generation and schedule.whole:
                 self.memory.free_except(role.used)  # the slots of another mesh
-        self._round.has_met = True
-        if begins:
-            self.copier.discard(role.own, but=step)
-            self._round = _Round(step)
-            self.memory.set_copied_step(step)
-            for shard, task in role.all_tasks.items():
-                slots = proposed_slots(self.memory, task) if task.num_shares > 1 else set()
-                if slots and (free := slots - self._kept_slots(task)):
-                    self._round.divided[shard] = min(free)
-                for copy in self.copier.to(task.pool):
-                    if copy.step == step:
-                        self._round.copies[shard] = copy
-        elif schedule.lacks_slots and (role.is_sharded or self.memory.submitted()):
+        self._writer.agree(step, begins=begins)
+        if not begins and schedule.lacks_slots and (role.is_sharded or self.memory.submitted()):
             self._slots.prepare_extra()
         return begins
 
@@ -446,28 +336,14 @@ class MemoryCheckpoints:
         Call this after each step."""
         if step > self.schedule.first_step + WARM_UP_STEPS:
             self.memory.ledger.note_training()
-        if self.shards and self._watch is None:
-            has_ended = threading.Event()
-            self._watch = start_thread("resilient-budget", self._watch_budget, has_ended), has_ended
+        if self.shards:
+            self._watch.begin()
         if self.memory.ledger.is_short:
-            self._give_up_surplus()
-
-    def _watch_budget(self, has_ended: threading.Event) -> None:
-        while not has_ended.wait(_WATCH_S) and not self.is_aborted():
-            if self.memory.ledger.is_short or self._slots.stale():
-                self._give_up_surplus()
+            self._watch.give_up_surplus()
 
     def end_watch(self) -> None:
         """Give up no slot until the next call of `keep_budget`."""
-        if self._watch is not None:
-            (thread, has_ended), self._watch = self._watch, None
-            has_ended.set()
-            thread.join()
-
-    @_locked
-    def _give_up_surplus(self) -> None:
-        if not self._slots.is_reserving():
-            self._slots.give_up_surplus()
+        self._watch.end()
 
     def unmap(self) -> None:
         """Unmap all slots, because the kernel cannot free pages that a GPU has pinned."""
@@ -508,84 +384,15 @@ class MemoryCheckpoints:
         Returns:
             False if there is no memory for the state.
         """
-        shard, memory, is_durable = label.shard, self.memory, request is not None
-        task = self._role.all_tasks[shard]
-        slots = task.slots_for(is_durable=is_durable)
-        # Only the copy on which the ranks have agreed is divided. The first replica makes others.
-        last = self._round
-        is_agreed = self._is_open(label.step) and slots == task.pool
-        common_slot = last.divided.get(shard) if is_agreed else None
-        if task.share:
-            if common_slot is not None:
-                self._begin_share(task, common_slot, label, part, watch)
-            return True
-        self.copier.discard(slots)
-        if not is_agreed:
-            self._slots.wait_reserved()
-            if slots == task.pool:
-                self._wait_for_shares()
-
-        part = part._replace(hashes=watch.hashes(part.tensors) if watch else {})
-        image = PartImage(part, encode([request, time.monotonic_ns()]))
-        free = self._slots.find(shard, image.num_bytes, is_durable=is_durable)
-        free -= memory.submitted().keys()
-        if slots == task.pool and self.is_on:  # or else the only slot has a copy for the disk
-            free -= self._kept_slots(task)
-        if (slot := min(free, default=-1) if common_slot is None else common_slot) not in free:
-            return False
-
-        memory.erase(slot)
-        memory.release(slot)  # an image that lacks a share may have been submitted
-        num_shares = 1 if common_slot is None else task.num_shares
-        frozen, mapped = image.frozen, self._slots[slot]
-        first = memory.keep_frozen(slot, frozen)
-        share = share_of(image, part.manifest, label, 0, num_shares, first)
-        memory.set_marks(slot, [0, *range(num_shares, MAX_SHARES)], share.mark)
-        checkpoint = Image(time.monotonic_ns(), label, image.num_bytes, slot)
-        sends = task.sends and label.turn == self.schedule.sending
-
-        def publish(problem: str) -> None:
-            if not problem:
-                memory.set_frozen(slot, frozen)
-                if is_durable:
-                    memory.submit(checkpoint)
-                elif sends:
-                    memory.request_sending(checkpoint)
-                if is_kept:
-                    memory.publish(checkpoint)
-                if num_shares > 1:
-                    last.is_published, last.is_submitted = True, is_durable
-            elif is_durable:
-                self._note(f"checkpoint of step {label.step} was not written: {problem}")
-
-        self.copier.add(slot, copy := _copy(share, part, image, mapped, watch, checks, publish))
-        if is_agreed:
-            last.copies[shard] = copy
-        return True
-
-    def _begin_share(
-        self, task: CopyTask, slot: int, label: StateCopy, part: Part, watch: WriteWatch | None
-    ) -> None:
-        """Copy the share of a replica that is not the first one."""
-        memory, image = self.memory, PartImage(part)
-        share = share_of(image, part.manifest, label, task.share, task.num_shares, 0)
-        self.copier.join([slot])
-        memory.set_marks(slot, [task.share], WRITING)
-        good_mark, num_clears = share.mark, memory.num_clears(slot)
-
-        def mark(problem: str) -> None:
-            is_good = not problem and num_clears == memory.num_clears(slot)
-            memory.set_marks(slot, [task.share], good_mark if is_good else BROKEN)
-
-        try:
-            mapped = self._slots.map_for_share(slot, image.tensors_end)
-            copy = _copy(share, part, image, mapped, watch, (), mark)
-        except OSError:  # the first replica then makes the next copies alone
-            memory.set_marks(slot, [task.share], BROKEN)
-            return
-        copy.confirm()  # nothing counts before the first replica has confirmed its share
-        self.copier.add(slot, copy)
-        self._round.copies[label.shard] = copy
+        return self._writer.begin(
+            label,
+            part,
+            request,
+            watch=watch,
+            is_kept=is_kept,
+            checks=checks,
+            schedule=self.schedule,
+        )
 
     @_locked
     def confirm(self) -> None:
@@ -594,9 +401,7 @@ class MemoryCheckpoints:
         A complete copy is published before this returns, and any other one when it is complete,
         even if the generation is aborted.
         """
-        self._round.is_confirmed = True
-        for copy in self.copier.to():
-            copy.confirm()
+        self._writer.confirm()
 
     @_locked
     def discard(self) -> None:
@@ -614,7 +419,7 @@ class MemoryCheckpoints:
         for task in (tasks := self._role.tasks.values()):
             self.copier.join(task.slots_for(is_durable=True))
         if tasks and not self._role.is_sharded:
-            self._wait_for_shares()
+            self._writer.wait_for_shares()
         pairs = {task.pair for task in tasks}
         return any(slot // SLOTS_PER_SHARD in pairs for slot in self.memory.submitted())
 
@@ -641,7 +446,7 @@ class MemoryCheckpoints:
         """
         self.memory.mark_stale()
         self.discard()
-        self._round.divided.clear()  # a replica may have died
+        self._writer.forget_shares()
         self.end_watch()
 
     def erase_after(self, version: Version) -> None:

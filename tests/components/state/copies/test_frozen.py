@@ -16,8 +16,9 @@ from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.storage import Persist
 from resilient.core.protocol.wire import SELF
-from resilient.core.state.copies import copier, memory_checkpoint
-from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
+from resilient.core.state.copies import copier, slot_writer
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.copies.slot_writer import read_slot
 from resilient.core.state.disk import checkpoint_reader
 from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.parts import Part
@@ -83,7 +84,7 @@ def test_each_slot_gets_them_once_unless_they_change(memory, monkeypatch):
         copies.append(sum(its.nbytes for its, _ in pairs) // BASE_BYTES)
         return start(step, pairs, *others)
 
-    monkeypatch.setattr(memory_checkpoint, "Copy", counted)
+    monkeypatch.setattr(slot_writer, "Copy", counted)
     job = Tuning(memory)
     for changed in 4 * [()] + 4 * [(job.average,)] + [(job.base,), (), ()]:
         job.train(*changed)

@@ -21,7 +21,7 @@ from resilient.core.protocol.node_memory import ledger
 from resilient.core.protocol.node_memory.budget import Room, Use
 from resilient.core.protocol.node_memory.images import NodeMemory, is_received
 from resilient.core.protocol.setbacks import Setbacks
-from resilient.core.state.copies import copier, memory_checkpoint
+from resilient.core.state.copies import budget_watch, copier, memory_checkpoint, slot_writer
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.roles import role_of
 from resilient.core.state.copies.schedule import AUTOMATIC, Readiness
@@ -469,7 +469,7 @@ class Ring:
             shards: dict[tuple[int, int], set[int]] = {}
             for memory in set(self.memories) - {lost}:
                 for image in memory.checkpoints():
-                    content = memory_checkpoint.read_slot(memory, image.slot, image.num_bytes)
+                    content = slot_writer.read_slot(memory, image.slot, image.num_bytes)
                     its = image.label
                     assert (content.part.tensors["a"] == its.step + its.shard).all()
                     if its.sharding_id:
@@ -804,12 +804,12 @@ def test_a_slot_stays_until_it_is_on_disk(budget):
 
 @pytest.mark.parametrize("trains", [True, False])
 def test_slots_are_given_up_between_two_commits_but_not_in_a_recovery(budget, monkeypatch, trains):
-    monkeypatch.setattr(memory_checkpoint, "_WATCH_S", 0.001)
+    monkeypatch.setattr(budget_watch, "_WATCH_S", 0.001)
     checkpoints = ready(memory := NodeMemory.create())
     begin(checkpoints, 10)
     checkpoints.keep_budget(11)
     if not trains:
-        thread, _ = checkpoints._watch
+        thread, _ = checkpoints._watch._running
         checkpoints.end_watch()
         assert not thread.is_alive()
     budget.mib = 0
