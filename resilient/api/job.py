@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.api.features import is_exact, services_of
-from resilient.core.checks import suspicions
 from resilient.core.data.kinds import (
     in_own_loader,
     is_builtin_iterator,
@@ -444,7 +443,6 @@ class Job:
         if not all(isinstance(name, str) for name in names):
             raise ConfigError('job.mark_handled() takes names, as in job.mark_handled("loss")')
         self._call.handled_names.update(names)
-        suspicions.handled.update(names)
 
     def commit(self) -> None:
         """End the step that a protected optimizer has made.

@@ -18,12 +18,3 @@ def loops_may_carry_observations(monkeypatch) -> None:
     monkeypatch.setattr(
         "resilient.ext.script_checks.carried.loops.CarriedVariables.look", lambda *_, **__: []
     )
-
-
-@pytest.fixture
-def suspects(monkeypatch) -> list[str]:
-    """The names of the values that the objects and the set-up suspect, in this order."""
-    names: list[str] = []
-    for module in "core.setup.initial_globals", "core.setup.first_call":
-        monkeypatch.setattr(f"resilient.{module}.suspect", lambda name, *_: names.append(name))
-    return names

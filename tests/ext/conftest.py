@@ -1,6 +1,5 @@
 """The tests of the extensions use the same fixtures as those of the kernel."""
 
-from tests.components.conftest import suspects
 from tests.jobs.recovery.conftest import (
     etcd,
     exact_unbroken,
@@ -16,6 +15,5 @@ __all__ = [
     "launch",
     "launcher",
     "shared_script",
-    "suspects",
     "unbroken",
 ]

@@ -29,7 +29,6 @@ import torch
 
 from resilient import notices
 from resilient.core import imports
-from resilient.core.checks import suspicions
 from resilient.core.devices import nccl_hooks
 from resilient.core.process import worker
 from resilient.core.process.agent_client import AgentClient
@@ -217,7 +216,6 @@ class Lives:
         """Live one life, and return the result of the script."""
         handover = startup.Handover(*fds[:2], -1, order["directory"], continuation=tuple(fds[2:]))
         os.environ.update(order["environment"] | startup.as_variable(handover))
-        suspicions.clear()
         notices.given.clear()
         SEQUENCE.trainings, SEQUENCE.must_stop, worker._running = Trainings(), False, None
         self._is_dead, self._copies.is_late, self._copies.num_races = False, order["is_late"], 0
@@ -241,7 +239,6 @@ class Lives:
         if answer == DIE:
             self._is_dead = True
             self._copies.held.clear()
-            suspicions.clear()  # so that it passes on nothing of what it finds from now on
             self._clients[0]._notices[MayPersist] = MayPersist(allowed=False)
             raise Death
         if answer == WAIT:

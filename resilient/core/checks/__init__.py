@@ -1,3 +1,1 @@
-"""What the kernel knows about a script: the values that a recovery may lose, and its loops.
-Begin to read at suspicions.py.
-"""
+"""What the kernel knows about the loops of a script. Begin to read at liveness.py."""

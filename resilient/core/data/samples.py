@@ -9,7 +9,7 @@ data set instead: the lists and arrays that have one entry for each sample, such
 A wrong alarm would end a job. So the checksum leaves out what may rightly differ between machines:
 the directory that all files have in common, flags, and all but the sign and the exponent of a
 floating-point number. It reads only some entries. The *whole* checksum reads all of them, within
-the limits of a `Hasher`, and leaves out only the directory and the flags. It raises a suspicion.
+the limits of a `Hasher`, and leaves out only the directory and the flags.
 """
 
 import math

@@ -15,7 +15,6 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.core.checks.suspicions import is_covered
 from resilient.core.data.base import READ_TWICE, BaseLoader
 from resilient.core.data.beside.consumers import IteratorCall, Place, is_in_body
 from resilient.core.data.beside.passes import Passes
@@ -33,6 +32,7 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import BadBatch, Rereading
 from resilient.core.state.gather import maxima, reduce_words
+from resilient.core.state.objects.scope import is_within
 from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError, Interrupted
 
@@ -200,7 +200,7 @@ class BatchHooks:
         self._steps.leave_with(ConfigError(line))
 
     def is_handled(self, name: str = "") -> bool:
-        return is_covered(name or self.name, self._links.handled)
+        return is_within(name or self.name, self._links.handled)
 
     def refuse_unless_handled(self, line: str) -> None:
         if self.protected and not self.is_tentative and not self.is_handled():

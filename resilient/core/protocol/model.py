@@ -178,14 +178,6 @@ class LostRecords(RankFinding, frozen=True, tag=True):
         return ErrorInfo("", "", lost_records=self)
 
 
-class Suspicion(NamedTuple):
-    """A value that a recovery may not restore; see resilient/core/checks/suspicions.py."""
-
-    name: str
-    why: str
-    advice: str
-
-
 class BadBatch(Struct, frozen=True):
     """The batch that a rank has loaded or computed when it raised an error. It is only for people.
 

@@ -236,7 +236,7 @@ class Protected:
                 self.changes.note([f"{key} is new" for key in rank_state.find_new_fields(state)])
                 self.changes.note(restoration.changed_owners(state))
             restoration.restore_rank(rank_state, state, holdings.record, others, own_axes)
-            resumption.derive(registry, state, confirm)
+            resumption.derive(registry, state, confirm, handled)
             del state, others
         del holdings  # the checks need the memory of what was loaded
         self.sources.give_up()

@@ -4,7 +4,6 @@ import functools
 
 import torch.distributed as dist
 
-from resilient.core.checks import suspicions
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process import worker
@@ -54,5 +53,4 @@ class RehearsalWorker(WorkerExtension):
 
             state = functools.partial(new_state, training=running.training)
             self._rehearsed = rehearse(function, order, context.client.has_order, state, context)
-            suspicions.clear()  # they are not about the real training
             context.page.act(Activity.WAITING)

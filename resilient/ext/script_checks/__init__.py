@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.core.loop.call import TrainCall
-    from resilient.core.loop.context import ProcessContext
     from resilient.core.loop.extension import CallExtension
-    from resilient.core.process.extension import WorkerExtension
     from resilient.core.protocol.startup import WorkerSettings
     from resilient.core.state.extension import StateExtension
     from resilient.core.state.protect import Protected
@@ -25,14 +23,6 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     if call.is_dry_run or context.is_trial or not context.client.has_agent:
         return (CheckedCall(call),)
     return FirstSteps(call), CheckedCall(call)
-
-
-def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if not context.client.has_agent:
-        return None
-    from resilient.ext.script_checks.worker import ScriptChecksWorker
-
-    return ScriptChecksWorker(context)
 
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:

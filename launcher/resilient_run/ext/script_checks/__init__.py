@@ -19,7 +19,6 @@ def create_policy(config: Config) -> Policy:
 
 
 def preloaded_modules(options: Options) -> Iterator[str]:
-    yield "resilient.ext.script_checks.worker"
     yield "resilient.ext.script_checks.call"
     yield "resilient.ext.script_checks.state"
     yield "resilient.ext.script_checks.first_step.comparison"

@@ -467,7 +467,7 @@ def shown(path: str) -> str:
 
 def is_within(path: str, names: Iterable[str]) -> bool:
     """Return whether one of these names is this path, or that of an object which contains it."""
-    return any(f"{path}.".startswith(f"{name}.") for name in names)
+    return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
 
 
 def _paths_for(name: str) -> tuple[str, str]:

@@ -4,17 +4,17 @@
 ranks that need it.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from resilient.core import on_demand
-from resilient.core.checks import suspicions
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.ranks import describe, from_spans
 from resilient.core.state.manifest import Placement
 from resilient.core.state.objects.registry import ProtectedObjects
+from resilient.core.state.objects.scope import is_within
 from resilient.core.state.objects.shard import wrongly_derived
 from resilient.core.state.owners import Owners, find_owners
 from resilient.core.state.parts import Part
@@ -122,14 +122,17 @@ def _is_in(point: ResumePoint, record: bytes) -> bool:
 
 
 def derive(
-    registry: ProtectedObjects, snapshot: StateSnapshot, confirm: Callable[[], None]
+    registry: ProtectedObjects,
+    snapshot: StateSnapshot,
+    confirm: Callable[[], None],
+    handled: Collection[str],
 ) -> None:
     """Compute what follows from the restored state, and refuse what differs. Collective."""
     for shard in registry.shards.values():
         shard.restored()
         confirm()
     for path in wrongly_derived(registry.objects, snapshot.others):
-        if not suspicions.is_covered(path, suspicions.handled):
+        if not is_within(path, handled):
             raise ConfigError(
                 f"the script has changed {path}, but its framework has gathered it again from "
                 "the shares of all ranks. Make such a change on all ranks, and in the way that "

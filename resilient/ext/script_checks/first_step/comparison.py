@@ -34,7 +34,6 @@ import torch
 from msgspec.structs import replace
 from torch.optim import Optimizer
 
-from resilient.core.checks import suspicions
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.protocol.model import ResumeKind
@@ -42,6 +41,7 @@ from resilient.core.protocol.storage import MayPersist
 from resilient.core.state.encoding import encode
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.gather import gather
+from resilient.core.state.objects.scope import is_within
 from resilient.core.state.verdict import Verdict
 from resilient.errors import ConfigError
 from resilient.ext.nan.skips import SkippedSteps
@@ -322,7 +322,8 @@ class FirstSteps(CallExtension):
                 if not has_original:
                     changes |= new_size.in_step(now, at_optimizer if kind == RATES else None)
             if is_resized:
-                changes = {name: pair for name, pair in changes.items() if not _is_handled(name)}
+                handled = self._call.handled_names
+                changes = {k: pair for k, pair in changes.items() if not is_within(k, handled)}
             values = encode(changes)
         texts = (f"{name} is {new:.7g} and was {was:.7g}" for name, (was, new) in changes.items())
         is_inconclusive = kind in self._inconclusive and not is_resized
@@ -366,7 +367,7 @@ class FirstSteps(CallExtension):
             "the training depends on a value that a recovery does not restore: in two repetitions "
             f"of step {step}, {difference} before the fault"
         )
-        if not any(self._protected.context.reduce([bool(suspicions.handled)])):
+        if not any(self._protected.context.reduce([bool(self._call.handled_names)])):
             self._leave(
                 ConfigError(
                     f"{problem}. Look for state in a library, in native code or in a file, and "
@@ -392,10 +393,6 @@ def _is_setting(argument: str) -> bool:
     if argument.startswith(("--local-rank=", "--local_rank=")):
         return False
     return "/" not in argument or os.path.isfile(argument.rpartition("=")[2])
-
-
-def _is_handled(name: str) -> bool:
-    return suspicions.is_covered(name, suspicions.handled)
 
 
 def _kind_of(device: torch.device) -> str:

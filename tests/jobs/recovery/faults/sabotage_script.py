@@ -11,7 +11,6 @@ import torch
 from torch.distributed import distributed_c10d
 
 from resilient import Job
-from resilient.core.checks import suspicions
 from resilient.core.devices import groups, nccl_hooks
 from resilient.core.torch_private.process_groups import backend_of
 from tests.support.waiting import wait_at_gate
@@ -35,7 +34,6 @@ ARGS = parser.parse_args()
 ballast: list[torch.Tensor] = []
 members: list[int] = []  # of the group of --creation, until it has its communicator
 targets: list[object] = []  # its back end, as soon as the group exists
-suspicions.handled.update(["ballast", "members", "targets"])  # only the test reads this
 
 
 def make_group(size, rank, ranks, *args, make=distributed_c10d._new_process_group_helper, **kwargs):
@@ -77,6 +75,7 @@ def fail_from_step_4(job: Job) -> None:
 
 
 def protect(job: Job, protect=Job.protect, **objects) -> None:
+    job.mark_handled("ballast", "members", "targets")  # only the test reads these
     if ARGS.full == "set-up":
         take_half(job)
     if ARGS.bad_gpu is not None:

@@ -16,7 +16,6 @@ from megatron.core import parallel_state
 from megatron.training import checkpointing, get_train_state, losses, training
 from msgspec.structs import replace
 
-from resilient.core.checks import suspicions
 from resilient.core.protocol import startup
 from tests.jobs.recovery.large import probe
 from tests.jobs.recovery.large.megatron_whole import save_whole_model
@@ -32,7 +31,6 @@ for flag in "plain", "no-copies", "copying-adam", "whole":
 args, further = parser.parse_known_args()
 of_microbatches: list[float] = []
 trained: list[torch.nn.Module] = []
-suspicions.handled.add("of_microbatches")  # only the test reads this
 
 
 class CopyingAdam(torch.optim.AdamW):

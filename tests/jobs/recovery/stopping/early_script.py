@@ -16,7 +16,6 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import resilient
-from resilient.core.checks import suspicions
 from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()
@@ -32,7 +31,6 @@ DATA = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 CURVE = [0.9, 0.5, 0.6, 0.7, 0.4, 0.3, 0.2, 0.1, 0.0]
 NUM_BATCHES, PATIENCE = 4, 2
 signals = []
-suspicions.handled.update(["signals"])  # only the test reads this
 
 
 def act(job, step):
@@ -63,6 +61,7 @@ def train(job):
         loader = job.loader(DATA, 2)
     if job:
         objects = {"loader": loader} if has_epochs else {}
+        job.mark_handled("signals")  # only the test reads this
         job.protect(model=model, optimizer=optimizer, stats=stats, **objects)
 
     def validate(epoch):

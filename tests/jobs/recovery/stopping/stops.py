@@ -9,33 +9,33 @@ import json
 import os
 import random
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from resilient.core.checks import suspicions
 from tests.support.waiting import wait_at_gate
 
 STEPS_PER_STOP = 6
 """A job needs so many steps for each stop, so that it does not end before the last one."""
 
 _SPAN = 3  # the timer ends within about so many steps
-_times_s: dict[int, float] = {}  # of the steps of this process
-suspicions.handled.update([f"{__name__}._times_s"])  # only the test reads this
 
 
 def pass_step(out: Path, step: int) -> None:
     """Call this in each step of the script. Without a test that stops the job, it does nothing."""
-    if "STOP_AFTER" not in os.environ or step in _times_s:
+    # The times are those of this process, but a job would restore a variable of this module.
+    times_s: dict[int, float] = vars(sys).setdefault("step_times_s", {})
+    if "STOP_AFTER" not in os.environ or step in times_s:
         return
     num_steps, fraction = json.loads(os.environ["STOP_AFTER"])
-    _times_s[step] = time.monotonic()
-    first = min(_times_s)
+    times_s[step] = time.monotonic()
+    first = min(times_s)
     if step == first + num_steps and os.environ["RANK"] == "0":
         wait_at_gate((out / "agent").is_symlink)
-        step_s = _times_s[step] - _times_s.get(step - 1, _times_s[step])
+        step_s = times_s[step] - times_s.get(step - 1, times_s[step])
         arguments = int(os.readlink(out / "agent")), signal.SIGTERM
         threading.Timer(fraction * _SPAN * step_s, os.kill, arguments).start()
     if step == first + num_steps + _SPAN + 1:
