@@ -368,7 +368,7 @@ def takes_all_for_stored(
 # ---------------------------------------------------------------- leaders
 
 
-@mistake((leader, "_take_over_if_due"), seed=618)
+@mistake((leader, "_take_over_if_due"), seed=4)
 def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None:
     """A new leader decides after the first node has reported. It takes all other nodes for lost."""
     known = turn.state.nodes

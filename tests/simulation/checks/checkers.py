@@ -554,6 +554,7 @@ class Checks:
         decision: leader.LeaderDecision,
         now_s: float,
     ) -> None:
+        self.node_checks.on_leader_decision(decision, now_s)
         woken = isinstance(event, ev.TimePassed)
         self.ensure(
             decision.wake_s is None or decision.wake_s > now_s or not woken,

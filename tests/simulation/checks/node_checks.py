@@ -5,8 +5,8 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol.model import Outcome
+from resilient_run.core.decisions.cluster import leader, node
 from resilient_run.core.decisions.cluster import log as ch
-from resilient_run.core.decisions.cluster import node
 from resilient_run.core.decisions.cluster import node_messages as nm
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ class NodeChecks:
         self._signalled_s: dict[SimulatedAgent, float] = {}  # the first signal
         self._asked_twice: set[SimulatedAgent] = set()
         self._reentry_errors: Counter[tuple[SimulatedAgent, int]] = Counter()  # by generation
+        self._leads_since_s: dict[int, float] = {}  # by term, on the clock of its leader
 
     def on_decision(
         self, agent: SimulatedAgent, event: nm.NodeEvent, decision: node.NodeDecision
@@ -67,6 +68,17 @@ class NodeChecks:
             agent.peers.dial(peer) != "answers", "expulsion", f"{text}, which answers"
         )
         self.checks.ensure(not _is_cut_off(agent), "expulsion", f"{text}, but is itself cut off")
+
+    def on_leader_decision(self, decision: leader.LeaderDecision, now_s: float) -> None:
+        """Check that a new leader gives each node with a lease the time to report its workers."""
+        since_s = self._leads_since_s.setdefault(decision.state.term, now_s)
+        if decision.took_over is None or now_s >= since_s + leader.LISTEN_S:
+            return
+        state, inputs = decision.took_over
+        unheard = state.nodes.keys() - {joined.node for joined in inputs.inventories}
+        for name in sorted(unheard):
+            is_alive = self.cluster.store.is_alive(name, state.incarnations[name])
+            self.checks.ensure(not is_alive, "failover", f"the leader has not waited for {name}")
 
     def on_gone(self, gone: ch.NodeGone) -> None:
         is_wrong = gone.certain and self.cluster.agents[gone.incarnation].runs
