@@ -482,6 +482,17 @@ def a_node_is_frozen_while_its_script_has_notice(patch: pytest.MonkeyPatch) -> N
     wrap(patch, node_stop, "end_notice_if_due", end_notice)
 
 
+@story(Outcome.TRAIN_FUNCTION_FAILED)
+def a_repeated_step_is_written_during_its_restore(patch: pytest.MonkeyPatch) -> None:
+    """The simulated disk replaces an intact checkpoint, which the real writer never does."""
+
+    def write(right: Any, disk: SimulatedDisk, step: int, content: int) -> None:
+        right(disk, step, content)
+        disk.contents[step] = content
+
+    wrap(patch, SimulatedDisk, "write", write)
+
+
 @story(Outcome.DRAINED)
 def a_stop_comes_on_probation(patch: pytest.MonkeyPatch) -> None:
     """The job blames an interruption for the steps that it gives up, although its ranks paused."""

@@ -113,7 +113,9 @@ class SimulatedDisk:
     # ------------------------------------------------------------ writing
 
     def write(self, step: int, content: int) -> None:
-        self.contents[step] = content
+        """Publish a checkpoint. As in `NewFolder.publish`, an intact one of this step stays."""
+        if not self.is_intact(step):
+            self.contents[step] = content
         self.damaged.discard(step)
         self.first_written_s = min(self.first_written_s, self._cluster.timeline.now_s)
 
