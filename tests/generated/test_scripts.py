@@ -102,7 +102,7 @@ def test_the_hard_scripts_and_a_sample(warm: WarmServer, tmp_path: Path, device:
     reports = check(warm, tmp_path, hard + drawn(0, 4, device), device)
     if device != "cpu":  # there, the training thread makes the copy
         assert reports[1].num_races, "The thread of a checkpoint was not held. Has it another name?"
-    assert AFTER_EVIDENCE in reports[hard.index(FORGOTTEN)].evidence
+    assert reports[hard.index(FORGOTTEN)].outcome == EQUAL
 
 
 @pytest.mark.slow
