@@ -110,6 +110,13 @@ class Site:
                 continue
             if not names.is_lost(name, loop, source, times):
                 continue
+            # `sums += x` changes a tensor or a list in place, so the name keeps its object.
+            is_in_place = hasattr(type(value), "__iadd__") and all(
+                name in stored(it) for it in given
+            )
+            is_restored = self.objects.is_restored(value)
+            if given and is_in_place and (is_restored or self.objects.fields.is_anchored(value)):
+                continue
             stores = [it for it in running if type(it) is ast.Name and name in stored(it)]
             text = refusal.ASSIGNED
             if any(re.fullmatch(rf"{name} \+ \d+", text_of(it)) for it in given):
@@ -122,7 +129,7 @@ class Site:
             place = source.place_of([*stores, loop][0])
             row = Carried(name, place, text, text_of(first[0]) if is_known else "None")
             # `model = model.to(device)` may keep the object, and `began = now()` may give a clock.
-            may_stay = self.objects.is_restored(value) and name in read_by(*given) | stored(*given)
+            may_stay = is_restored and name in read_by(*given)
             is_unseen = value is None and all(re.fullmatch(r"\w+\(\)", text_of(it)) for it in given)
             is_handle = any(_STARTS_WORK.search(text_of(it)) for it in given)
             if first and loop in self.loops and (test := names.warm_up_of(name, loop, source)):
