@@ -493,6 +493,12 @@ def a_repeated_step_is_written_during_its_restore(patch: pytest.MonkeyPatch) -> 
     wrap(patch, SimulatedDisk, "write", write)
 
 
+@story(Outcome.DONE)
+def the_lease_of_the_last_holder_ends_before_the_plan(patch: pytest.MonkeyPatch) -> None:
+    """The check counts on a node that is cut off, and has not heard of the end of its lease."""
+    patch.setattr(Checks, "_has_lease", lambda _, agent: not agent.state.lease.is_lost)
+
+
 @story(Outcome.DRAINED)
 def a_stop_comes_on_probation(patch: pytest.MonkeyPatch) -> None:
     """The job blames an interruption for the steps that it gives up, although its ranks paused."""

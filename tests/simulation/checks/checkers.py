@@ -343,10 +343,14 @@ class Checks:
         agent = process.agent
         if process.stage not in ("ready", "finished") or process.doomed or process.stuck:
             return False
-        # A node that has lost its lease is away, even if the store still has this lease.
-        if not agent.runs or agent.host.is_frozen or agent.state.lease.is_lost:
+        if not agent.runs or agent.host.is_frozen or not self._has_lease(agent):
             return False
         return agent.name not in self.machine_checks.cut_nodes and not self._has_failed(agent.name)
+
+    def _has_lease(self, agent: SimulatedAgent) -> bool:
+        """Return False as soon as the node or the store takes the lease for ended."""
+        is_stored = self.cluster.store.is_alive(agent.name, agent.incarnation)
+        return is_stored and not agent.state.lease.is_lost
 
     def _has_failed(self, name: str) -> bool:
         """Return whether the ranks have waited in vain for the state of this node."""
