@@ -147,7 +147,8 @@ class Site:
             value = source.values.get(name)
             stores = [it for it in ast.walk(function) if name == getattr(it, "id", "")]
             row = Carried(name, source.place_of([*stores, function][0]), refusal.CHANGED)
-            if setters := [it for it in ast.walk(function) if _sets_nonlocal(it, name)]:
+            inner = (it for it in ast.walk(function) if isinstance(it, ast.FunctionDef))
+            if setters := [it for it in inner if _sets_nonlocal(it, name)]:
                 # A recovery restores the cells of the functions that exist before the loop.
                 if any(objects.is_restored(source.values.get(it.name, it)) for it in setters) or (
                     loops and all(names.is_set_before_use(name, it, loops[-1]) for it in setters)
@@ -265,9 +266,9 @@ def _after_line(line: int, block: list[ast.stmt]) -> Iterator[ast.stmt]:
             yield from _after_line(line, getattr(node, part, []))
 
 
-def _sets_nonlocal(node: ast.AST, name: str) -> bool:
+def _sets_nonlocal(node: ast.FunctionDef, name: str) -> bool:
     """Return whether a function assigns a variable of an outer one. A signal comes only once."""
-    if not isinstance(node, ast.FunctionDef) or {"signum", "frame"} & stored(node.args):
+    if {"signum", "frame"} & stored(node.args):
         return False
     scopes = (it for it in node.body if isinstance(it, ast.Nonlocal))
     return any(name in scope.names for scope in scopes) and name in stored(*node.body)

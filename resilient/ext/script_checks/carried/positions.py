@@ -16,8 +16,9 @@ from resilient.core.checks.liveness import Names, read_by, stored
 from resilient.core.state.objects.walk import is_of_runtime
 from resilient.ext.script_checks.carried import refusal
 from resilient.ext.script_checks.carried.refusal import Carried
-from resilient.ext.script_checks.carried.source import Source, name_of_call, text_of
+from resilient.ext.script_checks.carried.source import Source, name_of_call, text_of, variable_of
 
+_PLACES = ast.Attribute, ast.Subscript
 _COUNTS = ("range", "trange", "count")
 _WRAPPERS = ("tqdm", "enumerate", "iter", "list", "cycle", "zip", "islice")
 """The calls whose items begin again if those of their first argument do."""
@@ -88,6 +89,7 @@ def of_steps(
         return
     start = given[0] if len(given) > (name != "count") else ast.Constant(0)
     if not isinstance(start, ast.Constant):
+        yield from _of_start(loop, items, start, source)
         return
     if is_used:  # the loop may skip the steps that were made
         tests = (node.test for node in ast.walk(loop) if isinstance(node, ast.If))
@@ -105,6 +107,26 @@ def of_steps(
     )
     shown = min(stored(loop.target)) if is_used else "range"
     yield Carried(shown, place, refusal.STEP_POSITION, code)
+
+
+def _of_start(loop: ast.For, items: ast.expr, start: ast.expr, source: Source) -> Iterator[Carried]:
+    """Yield the counter of a loop that begins at a value which will not be its position."""
+    counter, place = text_of(loop.target), source.place_of(loop)
+    turn: Any = source.values.get(counter)
+    step = source.value_of(start)
+    is_usual_count = type(turn) is int and len(getattr(items, "args", ())) < 3
+    if is_usual_count and isinstance(start, ast.Attribute) and source.has_position(start, depth=0):
+        is_of_job = is_of_runtime(type(source.value_of(start.value)))
+        if is_of_job and turn > step:  # `job.step` counts the step of this turn already
+            yield Carried(counter, place, refusal.OF_MICROBATCHES)
+    elif isinstance(start, ast.Name) and not source.has_position(start):
+        # An object that is not protected gets its values back only in the line of the loop.
+        for given in source.given_to(start.id):
+            now, first = source.value_of(given), source.value_of(start)
+            has_moved = type(now) is int and now != first and isinstance(given, _PLACES)
+            if has_moved and id(source.values.get(variable_of(given))) not in source.protected:
+                code = re.sub(rf"\b{start.id}\b", text_of(given), text_of(items), count=1)
+                yield Carried(counter, place, refusal.STEP_POSITION, code)
 
 
 def _if_read_again(

@@ -39,6 +39,10 @@ BATCH_POSITION = (
 )
 EPOCH_POSITION = "would begin again, while the epochs continue. Use the number of the epoch."
 STEP_POSITION = "would begin again, while the steps continue. Write `{code}`."
+OF_MICROBATCHES = (
+    "begins at `job.step`, which counts optimizer steps, but advances faster. Put all microbatches "
+    "of a step into one pass of the loop."
+)
 AFTER_COMMIT = (
     "changes after job.commit(), so the checkpoint of the step lacks this change. Move the change "
     "before that call."

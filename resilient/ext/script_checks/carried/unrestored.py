@@ -126,7 +126,7 @@ class Unrestored:
             return [id(value)]
         mark: list[Any] = []
         arrays: list[Any] = []
-        todo, seen = deque([(value, True)]), set()
+        todo, seen = deque([(value, True)]), set[int]()
         while todo and len(seen) < MAX_PARTS:
             part, counts_numbers = todo.popleft()
             kind = type(part)

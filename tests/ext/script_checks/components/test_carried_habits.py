@@ -164,6 +164,34 @@ def too_many_steps_after_a_fault(job, model):
         job.commit()
 
 
+@expect("it", advice="Write `range(progress.step, 9)`")
+def a_start_that_is_read_before_it_is_restored(job, model):
+    progress = SimpleNamespace(step=0)
+    job.protect()
+    start = progress.step
+    for it in range(start, 9):
+        progress.step = it + 1
+        job.commit()
+
+
+@expect()
+def a_start_that_is_read_in_the_line_of_the_loop(job, model):
+    progress = SimpleNamespace(step=0)
+    job.protect()
+    for it in range(progress.step, 9):
+        progress.step = it + 1
+        job.commit()
+
+
+@expect("it", advice="all microbatches")
+def microbatches_that_begin_at_the_step(job, model):
+    job.protect()
+    for it in range(job.step, 9):
+        model(DATA[it % 6])
+        if it % 2:
+            job.commit()
+
+
 @expect("DATA")
 def data_from_its_beginning(job, model):
     job.protect()
