@@ -308,7 +308,7 @@ class TrainCall:
         """End a step. A framework passes no site, because its adapter knows what follows."""
         steps = self.steps
         if steps.is_protected:
-            self.loop_start.settle(site)
+            self.loop_start.note_commit(site)
         always = steps.is_protected and not steps.optimizers
         steps.end_step(always=always, goes_on=steps.body.goes_on_after(site))
         if is_needed:
@@ -336,7 +336,7 @@ class TrainCall:
         self.steps.strategy.check_may_commit("job.skip()")
         if self._live.stepped:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
-        self.loop_start.settle(site)
+        self.loop_start.note_commit(site)
         self.epochs.new_loaders.adopt()
         self.steps.end_step(always=True, goes_on=self.steps.body.goes_on_after(site))
         if not self.loaders.protected:  # `commit` may not follow

@@ -286,6 +286,8 @@ class Epochs(Replicated, StepHooks):
         self._changes.keep_settings()
         if self._fields.of_script.scope is None:
             self._fields.of_script.begin()
+        else:  # the next phase may need the memory of what the script has dropped
+            self._fields.of_script.release_garbage()
         self._fields.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_stepped:
             is_last = self._loop == self._restored_loop and not (self.has_returned or stays_ended)

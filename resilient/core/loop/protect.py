@@ -313,7 +313,6 @@ def _approach_loop(call: TrainCall) -> None:
     if steps.has_loaders:  # a framework runs the loop
         of_script.begin()
     else:  # the next call of the runtime comes after the next step
-        has_tasks = any(steps.sections.recurring.due(steps.step))
-        call.loop_start.approach(is_restored=steps.step > 0, has_tasks=has_tasks)
-        steps.run_tasks()
+        run_tasks = steps.run_tasks if any(steps.sections.recurring.due(steps.step)) else None
+        call.loop_start.approach(is_restored=steps.step > 0, run_tasks=run_tasks)
     call.steps.reached("loop")

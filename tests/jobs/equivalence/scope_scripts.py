@@ -113,6 +113,33 @@ def unprotected_objects_without_a_loader(job):
     return {"model": model, "optimizer": optimizer}
 
 
+@row("rank=1,step=8 rank=0,step=12 rank=1,step=19", without=("fewer", "resize"), is_stopped=True)
+def unprotected_objects_in_two_loops(job):
+    """The first two kills come with a task, and `best` does not change after the first one."""
+
+    def evaluate():
+        best["step"], best["number"] = best["step"] or job.step, 2
+
+    def make_step(step):
+        note_samples(ids := torch.arange(4) + 4 * step)
+        weight = options.weight * (1 + best["step"] + best["number"])
+        (model(data.inputs[ids].to(device())).square().mean() * weight).backward()
+        update(optimizer)
+        job.commit()
+
+    model, data, options = DDP(net()), Points(), argparse.Namespace(weight=1.0)
+    best = {"step": 0, "number": 0}
+    job.every(4, evaluate)
+    job.protect(model=model, optimizer=(optimizer := adam(model)))
+    options.weight *= 3
+    for step in range(job.step, 16):
+        make_step(step)
+    options.weight /= 10
+    for step in range(job.step, 24):
+        make_step(step)
+    return {"model": model, "optimizer": optimizer}
+
+
 @row("rank=1,step=15", also_in=("fsdp",), is_stopped=True, without=("fewer", "resize"))
 def gradients_across_steps(job):
     """One optimizer never clears its gradients, and the other one steps only now and then."""

@@ -3,6 +3,9 @@
 Such a loop shows itself only with its first `job.commit`. So the first call of the train function
 takes the scope anew at each outermost loop that it enters until then. The checkpoints have the
 *place* of the loop that has trained, and a recovery waits for this place alone.
+
+A checkpoint of a later loop has that place, too. The code between the two loops runs again, and the
+checkpoint includes its changes. So the later loop restores the scope once more.
 """
 
 import dis
@@ -13,6 +16,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from sys import monitoring
 from types import CodeType
+from typing import Any
 
 from resilient.core.loop.between_steps.body import take_tool
 from resilient.core.loop.between_steps.call_sites import (
@@ -25,6 +29,7 @@ from resilient.core.state.objects.bytecode import names_in
 from resilient.core.state.small_state.loop_scope import LoopScope
 from resilient.errors import ConfigError
 
+type _Loop = tuple[CodeType, range]  # with its lines
 type Place = tuple[str, str, int]
 """The function of a loop, its first line as text, and the number of earlier loops with this text.
 Unlike the number of its line, this survives most edits of the script."""
@@ -37,26 +42,31 @@ class LoopStart:
         self._scope = scope
         self._tool: int | None = None
         self._codes: list[CodeType] = []
-        self._entered: tuple[CodeType, range] | None = None  # the newest outermost loop
-        self._is_awaited = self._is_settled = False
+        self._entered: _Loop | None = None  # the newest outermost loop
+        self._first: _Loop | None = None  # a recovery waits for these two loops
+        self._newest: _Loop | None = None
+        self._fields: dict[str, Any] | None = None  # those that the newest loop restores
+        self._site: CallSite | None = None  # of the newest `job.commit`
 
-    def approach(self, *, is_restored: bool, has_tasks: bool) -> None:
+    def approach(self, *, is_restored: bool, run_tasks: Callable[[], None] | None) -> None:
         """Prepare for the loop, at the end of `job.protect`.
 
         Args:
-            has_tasks: tasks of `job.every` run next, and need the restored objects.
+            run_tasks: runs the due tasks of `job.every`, which need the restored objects.
         """
         scope = self._scope
+        first, newest = map(self._find, scope.places) if scope.places else (None, None)
+        if first is None or run_tasks is not None:
+            scope.begin(is_final=first is None)
+        if run_tasks is not None:
+            run_tasks()
         if not is_restored:
-            scope.begin()
             self._watch(self._candidates(), self._enter_any)
-            return
-        loop = self._find(scope.place) if scope.place else None
-        if loop is None or has_tasks:
-            scope.begin(is_final=loop is None)
-        if loop is not None:
-            self._entered, self._is_awaited = loop, True
-            self._watch([loop[0]], self._enter_known)
+        elif first is not None:
+            if scope.scope is not None:
+                scope.undo_begin()
+            self._first, self._newest = first, None if newest == first else newest
+            self._watch([loop[0] for loop in (first, newest) if loop], self._enter_known)
 
     def _candidates(self) -> list[CodeType]:
         """Return the code of the script from which a call may lead to `job.commit`."""
@@ -69,7 +79,7 @@ class LoopStart:
             names.update(code.co_name for code in new)
         return list(found)
 
-    def _find(self, place: tuple[object, ...]) -> tuple[CodeType, range] | None:
+    def _find(self, place: tuple[object, ...]) -> _Loop | None:
         """Return the loop at a place. If its first line was edited, take the longest one."""
         for find_codes in (lambda: (f.f_code for f in self._scope.frames())), self._candidates:
             for code in (one for one in find_codes() if one.co_qualname == place[0]):
@@ -103,34 +113,43 @@ class LoopStart:
             self._scope.begin()
 
     def _enter_known(self, code: CodeType, line: int) -> None:
-        # A condition may skip this loop, and lead to a later one.
-        if self._is_awaited and self._entered and line >= self._entered[1].start:
-            self._is_awaited = False
-            self._scope.begin(keeps_changes=True)
+        # A condition may skip a loop, and lead to a later one.
+        first, newest = (
+            loop is not None and code is loop[0] and line >= loop[1].start
+            for loop in (self._first, self._newest)
+        )
+        if self._first is not None and (first or newest):
+            self._first = None
+            self._scope.begin()
+            self._fields = self._scope.copy_fields() if self._newest and not newest else None
+        if newest and self._fields is not None:
+            self._scope.write(self._fields, ())
+            self._fields = None
 
-    def settle(self, site: CallSite) -> None:
-        """End the search, because the script has made a step.
+    def note_commit(self, site: CallSite) -> None:
+        """Note the loop in which the script has made a step.
 
         Raises:
             ConfigError: it has trained without its restored objects.
         """
-        if self._is_settled:
+        if site == self._site:
             return
-        self._is_settled = True
+        scope, self._site = self._scope, site
         self.close()
-        scope = self._scope
-        if self._is_awaited and scope.is_waiting:
+        if self._first is not None and scope.is_waiting:
             raise ConfigError(
-                f"the script has made a step without passing its first loop in {scope.place[0]}(), "
+                f"the script has made a step without passing its loop in {scope.places[0][0]}(), "
                 "where its variables are restored: enter this loop in each call of the train "
                 "function, even if it has no step left"
             )
-        if self._is_awaited:
-            scope.begin(keeps_changes=True)
+        if self._first is not None:
+            scope.begin()
+        entered, self._entered, self._first, self._fields = self._entered, None, None, None
         loop = outermost_loop(site[: max(0, len(site) - scope.depth)])
-        entered = None if scope.place else self._entered
-        if loop and entered and loop[0] is entered[0] and loop[1].start in entered[1]:
-            scope.place = _place_of(*entered)
+        lines = loop and next((one for one in _loops_in(loop[0]) if loop[1].start in one), None)
+        if loop and lines and (scope.places or (loop[0], lines) == entered):
+            place = _place_of(loop[0], lines)
+            scope.places = scope.places[0] if scope.places else place, place
 
     def close(self) -> None:
         if self._tool is not None:

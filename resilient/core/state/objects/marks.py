@@ -252,9 +252,14 @@ def fingerprints(arrays: Sequence[Any], max_bytes: int = MAX_BYTES) -> list[Any]
             found[index] = _content_of(array, max_bytes)
         elif is_readable(array):
             whole = without_repeats(local_tensor(array).detach())
-            parts[str(index)] = part = _spread(whole, max_bytes).resolve_conj().resolve_neg()
+            part = _spread(whole, max_bytes).resolve_conj().resolve_neg()
             version = _version_of(array) if part.nbytes < whole.nbytes else 0
             found[index] = array.dtype, array.shape, version
+            # Only a parameter moves to another device, whose checksum must be the same.
+            if type(array) is Tensor and array.is_cpu and array.numel():
+                found[index] += (hash_of(part.contiguous()),)
+            else:
+                parts[str(index)] = part
     for key, number in checksums_of(parts).items():
         found[int(key)] += (number,)
     return found

@@ -48,6 +48,7 @@ from resilient.core.state.objects.walk import (
     callbacks_of,
     is_constant,
     is_of_platform,
+    is_of_process,
     length_of,
     names_of_framework,
     sampled_parts,
@@ -65,8 +66,9 @@ from resilient.core.torch_private.tensors import (
     tensor_hooks,
 )
 
-MAX_NODES = 100_000
-"""The walk ends after so many objects. It goes by levels, so it leaves out the deepest ones."""
+MAX_NODES = 30_000
+"""The walk from the variables ends after so many objects, and so does that from the protected
+objects. It goes by levels, so it leaves out the deepest ones."""
 
 MAIN = "__main__"
 
@@ -154,6 +156,7 @@ class Reach:
         self._edges: dict[str, Node] = {}  # by the path of a holder and a key
         self._todo: deque[Node] = deque()
         self._variables_in = functools.cache(_variables_in)
+        self._limit = MAX_NODES
         self._classify = roots.classifier.classify
         generators = (getattr(one, "__self__", None) for one in (random.seed, numpy.random.rand))
         own = *generators, torch.default_generator, os.environ, sys.argv, sys.path, sys.modules
@@ -167,12 +170,14 @@ class Reach:
         for namespace in roots.namespaces:
             self._add_namespace(namespace)
         self._walk()
+        self._limit = len(self.nodes) + MAX_NODES
         # An object with a variable of its own is no private part of a protected object.
         for name, value in roots.inner:
             self._add(None, name, value)
         for node in filter(None, declaring):
             self._enter_declaring(node)
         self._walk()
+        self._limit = sys.maxsize
         for name, value in roots.named.items():
             self._add(None, name, value, is_entered=False)
         for node in reversed(self.nodes.values()):
@@ -197,7 +202,7 @@ class Reach:
     def _add(
         self, holder: Node | None, key: object, value: Any, *, is_entered: bool = True
     ) -> Node | None:
-        if is_constant(value) or len(self.nodes) >= MAX_NODES:
+        if is_constant(value) or len(self.nodes) >= self._limit:
             return None
         if issubclass(kind := type(value), ModuleType):
             return self._add_namespace(object.__getattribute__(value, "__dict__"))
@@ -435,6 +440,13 @@ def _is_decorator(value: Any) -> bool:
 def _is_closed(kind: type) -> bool:
     """Return whether a framework keeps its bookkeeping in the objects of a class."""
     return any(belongs_to(base, _CLOSED) for base in kind.__mro__)
+
+
+def serves_process(value: Any) -> bool:
+    """Return whether an object is a logger or a handle, or holds a handle."""
+    if is_of_process(value) or belongs_to(type(value), (*_LOGGERS, "torch.utils.tensorboard")):
+        return True
+    return any(map(_is_handle, (value, *attributes_of(value).values())))
 
 
 def _is_handle(value: Any) -> bool:

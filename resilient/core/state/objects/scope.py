@@ -14,11 +14,13 @@ handle, code or an object of a library, and the first repeated step shows whethe
 other value that cannot be copied is refused.
 """
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import copy
+from functools import partial
 from itertools import islice
+from types import SimpleNamespace
 from typing import Any
 
 import numpy
@@ -40,7 +42,7 @@ from resilient.core.state.objects.marks import (
     without_repeats,
 )
 from resilient.core.state.objects.plain import MAX_SMALL_BYTES
-from resilient.core.state.objects.reach import MAIN, Node, Reach, Roots
+from resilient.core.state.objects.reach import MAIN, Node, Reach, Roots, serves_process
 from resilient.core.state.objects.values import (
     Converter,
     charged_size,
@@ -54,6 +56,7 @@ from resilient.core.state.objects.walk import (
     ATOMS,
     CONTAINERS,
     MAX_OPENED,
+    NUM_SAMPLED,
     UNPROTECTED,
     Fate,
     Ruling,
@@ -71,6 +74,10 @@ from resilient.errors import ConfigError
 MAX_READ_BYTES = 128 << 20
 """The bytes of all arrays and tensors that a checkpoint compares. Each gets an equal share."""
 
+MAX_ARRAYS, MAX_ELEMENTS = 4096, 1 << 19
+"""The arrays, and the elements of long containers, that it compares. Those with the shortest paths
+come first. Of a further container, it compares only the length."""
+
 MAX_FIRST_BYTES = 16 << 20
 """The size of the small arrays whose first content is kept, so that a change can be undone."""
 
@@ -79,8 +86,11 @@ MIN_RELEASED_BYTES = 1 << 20
 
 # The last part of a field that is no variable.
 _ITEMS, _ARRAYS, _HANDLES = "[]", "(arrays)", "(handles)"
+_OF_PYTHON = OrderedDict, defaultdict, Counter, SimpleNamespace, Tensor, numpy.ndarray
 _DELETED = "<resilient.deleted>"
 _UNKNOWN: Any = object()  # stands for a first value that was not kept
+
+type _Items = dict[Any, Any] | list[Any] | Mark
 
 
 class Scope:
@@ -100,7 +110,9 @@ class Scope:
         self._classifier = roots.classifier
         self.converter = converter = Converter(roots.classifier.is_foreign, aliases)
         converter.learns = False
-        converter.name_of, converter.object_named = self._path_of, self._object_at
+        # A method would form a cycle, which would keep the objects of a dropped scope alive.
+        converter.name_of = partial(_path_of, reach)
+        converter.object_named = partial(_object_at, reach)
         nodes = reach.nodes.values()
         for node in nodes:
             self._allow(node)
@@ -108,8 +120,18 @@ class Scope:
             one: _variables_of(one) for one in nodes if one.variables is not None
         }
         holders = (one for one in nodes if one.has_content and not is_array(one.value))
-        self._first_items = {node: _first_items_of(node.value) for node in holders}
-        self._arrays = [node for node in nodes if node.has_content and is_array(node.value)]
+        self._first_items: dict[Node, _Items] = {}
+        self._lengths: dict[Node, int] = {}
+        num_left = MAX_ELEMENTS
+        for node in holders:
+            length = length_of(node.value)
+            num_left -= min(length, MAX_ITEMS) * (length > NUM_SAMPLED)
+            if num_left >= 0 or length <= NUM_SAMPLED:
+                self._first_items[node] = _first_items_of(node.value)
+            else:
+                self._lengths[node] = length
+        arrays = (node for node in nodes if node.has_content and is_array(node.value))
+        self._arrays = list(islice(arrays, MAX_ARRAYS))
         self._max_bytes = _equal_share([node.num_bytes for node in self._arrays], MAX_READ_BYTES)
         self._fingerprints = dict(zip(self._arrays, self._read_arrays(), strict=True))
         self._first_arrays = dict(_copies_of_small(self._arrays))
@@ -129,17 +151,6 @@ class Scope:
             self.converter.allow(kind)
         elif node.variables is node.value and not is_of_platform(kind):
             self.converter.packages.add(str(kind.__module__).partition(".")[0])
-
-    def _path_of(self, value: Any) -> str | None:
-        node = self.reach.nodes.get(id(value))
-        # Python shares equal tuples, so their identity says nothing.
-        is_named = node and not (node.is_declared or node.is_sample or type(value) is tuple)
-        return node.path if node and is_named else None
-
-    def _object_at(self, path: str) -> Any:
-        if (node := self.reach.find(path)) is None:
-            raise ConfigError(f"the setup has not created {shown(path)} again")
-        return node.value
 
     def restores(self, value: Any) -> bool:
         """Return whether a recovery restores the changes of an object, or of a cell."""
@@ -161,6 +172,9 @@ class Scope:
         return fingerprints([node.value for node in self._arrays], self._max_bytes)
 
     def _find_changes(self, *, in_arrays: bool = True) -> None:
+        for node, length in self._lengths.items():
+            if len(node.value) != length:
+                self._contents[node] = None
         if has_changed := self._unchanged.has_changed():
             for node, first in self._first_items.items():
                 if node not in self._contents and _has_other_items(node.value, first):
@@ -204,7 +218,7 @@ class Scope:
         others may be options that a later start sets otherwise."""
         if not isinstance(node.value, dict):
             return list(elements_of(node.value))
-        now, first = _dict_of(node.value), self._first_items[node]
+        now, first = _dict_of(node.value), self._first_items.get(node)
         if not isinstance(first, dict):
             return {"keys": [*self._aliases.name_keys(now)], "values": [*now.values()]}
         changed = {k: v for k, v in now.items() if not is_same(first.get(k, _UNKNOWN), v)}
@@ -219,10 +233,21 @@ class Scope:
         """Leave out what this block is the first to change. The flag that a signal handler sets
         would else end each later start at once."""
         before = {field for field, *_ in self._changes(in_arrays=False)}
+        dicts = {
+            node: _dict_of(node.value) for node in self._contents if isinstance(node.value, dict)
+        }
         try:
             yield
         finally:
-            self._dropped |= {field for field, *_ in self._changes(in_arrays=False)} - before
+            for field, node, _ in self._changes(in_arrays=False):
+                first = self._first_items.get(node) if field.endswith(_ITEMS) else None
+                if not isinstance(first, dict):
+                    self._dropped.update({field} - before)
+                    continue
+                old = dicts.get(node, first)
+                for key, value in _dict_of(node.value).items():
+                    if is_same(first.get(key, _UNKNOWN), old.get(key, _UNKNOWN)):
+                        first[key] = value
 
     # ------------------------------------------------------------ reading
 
@@ -239,7 +264,7 @@ class Scope:
         """
         fields: dict[str, Any] = {}
         owners: dict[str, Node] = {}
-        self._left_out = {}
+        self._left_out, self.converter.seen = {}, {}
         for field, node, value in list(self._changes()):
             if node.is_sample:
                 self._refuse_sample(field, node)
@@ -248,8 +273,9 @@ class Scope:
                 group[node.path] = _content_of(node)
             elif (plain := self._convert(field, node, value)) is not _UNKNOWN:
                 fields[field], owners[field] = plain, node
-            elif node.variables is node.value and self._is_handle(value):
+            elif node.variables is node.value and serves_process(value):
                 fields.setdefault(f"{node.path}.{_HANDLES}", []).append(field.rpartition(".")[2])
+        self.converter.seen = None
         # Half of an object of a library would not fit to its other half.
         broken = {field.rpartition(".")[0] for field in self._left_out}
         for field, node in owners.items():
@@ -257,9 +283,6 @@ class Scope:
                 self._left_out[field] = "another attribute of its object cannot be copied"
                 del fields[field]
         return fields
-
-    def _is_handle(self, value: Any) -> bool:
-        return self._classifier.classify(value).fate is Fate.PROCESS
 
     def _convert(self, field: str, node: Node, value: Any) -> Any:
         """Return the plain form of a changed value, or `_UNKNOWN` if it is left out."""
@@ -273,7 +296,7 @@ class Scope:
             is_dict = field.endswith(_ITEMS) and isinstance(node.value, dict)
             if not is_dict or node.is_of_library:
                 return _UNKNOWN
-            plain = self._copyable(self._without_left_out(field, value), field)
+            plain = self._copyable(self._without_left_out(field, node, value), field)
         if node.is_data and charged_size(plain) > MAX_SMALL_BYTES:
             self._dropped.add(field)
             self._left_out[field] = "it is a large part of a dataset"
@@ -283,22 +306,32 @@ class Scope:
             return plain
         return _UNKNOWN
 
-    def _copyable(self, value: Any, field: str) -> Any:
+    def _copyable(self, value: Any, field: str, *, is_trial: bool = False) -> Any:
         def put(path: str, tensor: Tensor) -> str:
             if is_dtensor(tensor) or isinstance(tensor, nn.Parameter):
                 raise ConfigError(f"{path} is a DTensor or a new parameter")
             return path
 
-        plain = self.converter.to_plain(value, f"{self._name}.{field}")
-        pack(plain, shown(field), put)
+        seen = {} if self.converter.seen is None else self.converter.seen
+        num_seen, is_kept = len(seen), False
+        try:
+            plain = self.converter.to_plain(value, f"{self._name}.{field}")
+            pack(plain, shown(field), put)
+            is_kept = not is_trial
+        finally:
+            while not is_kept and len(seen) > num_seen:  # no other field may refer to these paths
+                seen.popitem()
         return plain
 
-    def _without_left_out(self, field: str, items: dict[str, Any]) -> dict[str, Any]:
+    def _without_left_out(self, field: str, node: Node, items: dict[str, Any]) -> dict[str, Any]:
         """Return those changes of a dict that can be copied."""
         kept: dict[str, Any] = {"keys": [], "values": [], "gone": []}
         for key, value in zip(items["keys"], items["values"], strict=True):
-            with suppress(ConfigError):
-                self._copyable([key, value], field)
+            try:
+                self._copyable([key, value], field, is_trial=True)
+            except ConfigError as error:
+                self._check_may_lose(field, node, [key, value], error)
+            else:
                 kept["keys"].append(key)
                 kept["values"].append(value)
         return kept
@@ -320,7 +353,10 @@ class Scope:
                     f'the loop has put a new {type(part).__name__} into "{shown(field)}", which a '
                     f"fault would lose. Create it before job.protect(), and protect it. {accept}"
                 )
-        if all(ruling.fate is Fate.REFERENCE or _is_own(part) for _, part, ruling in parts):
+        if all(
+            ruling.fate in (Fate.REFERENCE, Fate.ALIAS) or _is_own(part)
+            for _, part, ruling in parts
+        ):
             cause = shown(str(error).removeprefix(f"{self._name}."))
             raise ConfigError(f'"{shown(field)}" cannot be restored, because {cause}. {accept}')
 
@@ -356,6 +392,7 @@ class Scope:
             The fields whose objects the setup has not made, because the script is newer.
         """
         now, unknown = self.read(), {}
+        self.converter.made = {}
         for field in now.keys() - fields.keys() - set(kept):
             self._reset(field, now[field])
         for field, plain in fields.items():
@@ -369,17 +406,17 @@ class Scope:
                 continue
             if name == _ARRAYS:
                 self._write_arrays(value, now.get(field, ()))
-            elif name == _ITEMS and node in self._first_items:
+            elif name == _ITEMS and node.has_content and not is_array(node.value):
                 self._write_items(node, value)
                 self._contents[node] = None
             elif node in self._first_variables and name not in (_ITEMS, _HANDLES):
                 # Such a flag may say that a file is open. The script must open it again.
                 handles = fields.get(f"{path}.{_HANDLES}", ()) if value is True else ()
-                if all(self._is_handle(_variables_of(node).get(other)) for other in handles):
+                if all(serves_process(_variables_of(node).get(other)) for other in handles):
                     _set_variable(node, name, value)
                     self._names.setdefault(node, {})[name] = None
         self._arrays = [node for node in self._arrays if node not in self._contents]
-        self._may_release = True
+        self._may_release, self.converter.made = True, None
         return unknown
 
     def _reset(self, field: str, plain: Any) -> None:
@@ -390,7 +427,7 @@ class Scope:
         elif (node := self.reach.find(path)) is None:
             return
         elif name == _ITEMS:
-            if isinstance(first := self._first_items[node], list):
+            if isinstance(first := self._first_items.get(node), list):
                 self._write_items(node, first)
             elif isinstance(first, dict):
                 self._write_items(node, {"keys": [], "values": [], "gone": []})
@@ -406,12 +443,12 @@ class Scope:
                     self._contents[node] = None
 
     def _write_items(self, node: Node, items: Any) -> None:
-        container, first = node.value, self._first_items[node]
+        container, first = node.value, self._first_items.get(node)
         if isinstance(container, dict) and isinstance(items, dict):
             find, now = self._aliases.find, _dict_of(container)
             new = dict(first) if isinstance(first, dict) and "gone" in items else {}
             if f"{node.path}.{_ITEMS}" in self._left_out:
-                kept = self._without_left_out(f"{node.path}.{_ITEMS}", self._items_of(node))
+                kept = self._without_left_out(f"{node.path}.{_ITEMS}", node, self._items_of(node))
                 new |= {k: now[k] for k in now.keys() - map(find, kept["keys"])}
             for key in items.get("gone", ()):
                 new.pop(find(key), None)
@@ -445,7 +482,8 @@ class Scope:
             is_in_gone = node.holder is not None and id(node.holder.value) in gone
             if key not in alive and (node.num_bytes or is_in_gone):
                 gone[key] = node
-        for table in self._first_variables, self._first_items, self._names, self._contents:
+        tables = self._first_variables, self._first_items, self._lengths, self._names
+        for table in (*tables, self._contents):
             for node in gone.values():
                 table.pop(node, None)
         for node, first in (*self._first_variables.items(), *self._first_items.items()):
@@ -470,6 +508,19 @@ def is_within(path: str, names: Iterable[str]) -> bool:
     return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
 
 
+def _path_of(reach: Reach, value: Any) -> str | None:
+    node = reach.nodes.get(id(value))
+    # Python shares equal tuples, so their identity says nothing.
+    is_named = node and not (node.is_declared or node.is_sample or type(value) is tuple)
+    return node.path if node and is_named else None
+
+
+def _object_at(reach: Reach, path: str) -> Any:
+    if (node := reach.find(path)) is None:
+        raise ConfigError(f"the setup has not created {shown(path)} again")
+    return node.value
+
+
 def _paths_for(name: str) -> tuple[str, str]:
     return name, f"{MAIN}.{name}"
 
@@ -481,7 +532,7 @@ def _is_large(node: Node) -> bool:
 def _is_own(value: Any) -> bool:
     """Return whether a value is plain data, or an object of the script that has only attributes."""
     kind = type(value)
-    if kind in ATOMS or kind in CONTAINERS or is_dtensor(value) or is_generator(value):
+    if kind in (*ATOMS, *CONTAINERS, *_OF_PYTHON) or is_dtensor(value) or is_generator(value):
         return True
     return not is_constant(value) and is_plain_object(value) and is_class_of_script(kind)
 
@@ -521,14 +572,14 @@ def _dict_of(mapping: Any) -> dict[Any, Any]:
     return dict((OrderedDict if isinstance(mapping, OrderedDict) else dict).items(mapping))
 
 
-def _first_items_of(container: Any) -> dict[Any, Any] | list[Any] | Mark:
+def _first_items_of(container: Any) -> _Items:
     """Return a shallow copy of a container, or a mark if it is too long for this."""
     if length_of(container) > MAX_ITEMS:
         return Mark.of_holders([container])
     return _dict_of(container) if isinstance(container, dict) else list(elements_of(container))
 
 
-def _has_other_items(container: Any, first: dict[Any, Any] | list[Any] | Mark) -> bool:
+def _has_other_items(container: Any, first: _Items) -> bool:
     if isinstance(first, Mark):
         return first.has_changed()
     if isinstance(first, list):

@@ -50,13 +50,14 @@ from resilient.core.state.objects.walk import (
     MAX_OPENED,
     OPAQUE,
     attributes_of,
+    is_constant,
 )
 from resilient.core.state.snapshot import on_device
 from resilient.core.torch_private.tensors import is_dtensor
 from resilient.errors import ConfigError
 
 MAX_DEPTH = 64
-"""The levels of containers and objects in one value. Each takes up to six frames of Python."""
+"""The levels of containers and objects in one value. Each takes up to eight frames of Python."""
 
 USUAL_DEPTH = 20
 """A value with more levels is measured before it is converted."""
@@ -91,6 +92,9 @@ class Converter:
         packages: their classes may be created like those of the script, wherever they are.
         name_of, object_named: convert between the objects that each call of the train function
             has, and their names. A saved value has only the name of such an object.
+        seen, made: the first path of each object that `to_plain` has met, by its id, and the object
+            that `from_plain` has returned for each path. With these, an object that has several
+            paths returns as one. None: it returns as several copies.
 
     Args:
         is_foreign: returns whether an object is restored in another way, as a parameter is.
@@ -108,6 +112,8 @@ class Converter:
         self.packages: set[str] = set()
         self.is_foreign = is_foreign
         self.name_of: Callable[[Any], str | None] = lambda value: None
+        self.seen: dict[int, tuple[str, Any]] | None = None
+        self.made: dict[str, Any] | None = None
         self.object_named: Callable[[str], Any] = lambda name: None
         self._known: dict[str, type] = {"types:SimpleNamespace": SimpleNamespace}
         self._anchors: dict[str, dict[str, Any]] = {}  # the objects by path, for each anchor
@@ -173,6 +179,13 @@ class Converter:
             raise _Deep
         if (name := self.name_of(value)) is not None:
             return {_KIND: "named", "name": name}
+        plain = self._plain_object(value, path, depth)
+        if self.seen is None or is_constant(value) or isinstance(value, tuple):
+            return plain
+        first, _ = self.seen.setdefault(id(value), (path, value))
+        return plain if first == path else {_KIND: "same", "path": first, "value": plain}
+
+    def _plain_object(self, value: Any, path: str, depth: int) -> Any:
         anchor = next(
             (name for name, element in self._anchors.items() if element.get(path) is value), None
         )
@@ -244,6 +257,12 @@ class Converter:
         Raises:
             ConfigError: the value names a class that must not be created.
         """
+        made = self._from_plain(value, path)
+        if self.made is not None and type(made) not in ATOMS:
+            self.made[path] = made
+        return made
+
+    def _from_plain(self, value: Any, path: str) -> Any:
         if type(value) in (list, tuple, deque):
             if ATOMS.issuperset(map(type, value)):
                 return copy(value)
@@ -268,6 +287,8 @@ class Converter:
             return fill(there, saved) if "value" in value else there
         if name == "alias":
             return self._aliases.find(value["name"])
+        if name == "same":
+            return (self.made or {}).get(value["path"], saved)
         if name == "named":
             return self.object_named(value["name"])
         if name == "function":

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from resilient.core.patches import around, patch
+from resilient.core.state.encoding import contents_of
 from resilient.core.state.objects.plain import MAX_SMALL_BYTES, Fields
 from resilient.core.state.objects.scope import is_within
 from resilient.core.state.objects.shard import shards_in
@@ -75,7 +76,8 @@ class CarriedGradients(Fields):
             raise ConfigError(
                 f"the script carries {min(lost)} from one step into the next one, but the job has "
                 "continued from a checkpoint that was taken before this was known. Clear the "
-                "gradients after each optimizer step, or begin the training again"
+                "gradients after each optimizer step, or begin the training again. If nothing uses "
+                f'them, call job.mark_handled("{min(lost).partition(".")[0]}")'
             )
         self._lost = [
             path for path in self._lost if path in self._open or self._num_checkpoints < 3
@@ -121,7 +123,10 @@ class CarriedGradients(Fields):
         return dict(found.values())
 
     def _backward(self, below: Any, *args: Any, **kwargs: Any) -> Any:
-        self._open = {path: param for path, param in self._open.items() if _any_bit(param)}
+        flags = {path: _any_bit(param) for path, param in self._open.items()}
+        found = {path: flag for path, flag in flags.items() if flag is not None}
+        are_set = contents_of(found.values())  # this waits only once for the device
+        self._open = {k: self._open[k] for k, data in zip(found, are_set, strict=True) if any(data)}
         self._has_looked = True
         return below(*args, **kwargs)
 
@@ -169,13 +174,13 @@ def _ids_in(optimizers: list[Optimizer]) -> set[int]:
     return {id(param) for group in groups for param in group["params"]}
 
 
-def _any_bit(param: Tensor) -> bool | Tensor:
-    """Return whether a parameter has a dense gradient in which a bit is set."""
+def _any_bit(param: Tensor) -> Tensor | None:
+    """Return whether a bit is set in the gradient of a parameter, or None without a dense one."""
     grad = local_tensor(param.grad)
     if grad is None or grad.layout is not torch.strided:
-        return False
+        return None
     if grad.is_cuda and torch.cuda.is_current_stream_capturing():
-        return False
+        return None
     numbers = torch.view_as_real(grad.resolve_conj()) if grad.is_complex() else grad
     return torch.any(numbers.detach().view(getattr(torch, f"int{8 * numbers.itemsize}")))
 

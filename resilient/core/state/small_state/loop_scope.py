@@ -14,6 +14,9 @@ from itertools import islice
 from types import FrameType, FunctionType
 from typing import Any
 
+from torch import Tensor
+
+from resilient.core.state.encoding import pack, unpack
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
 from resilient.core.state.objects.reach import Reach, Roots, is_module_of_script
 from resilient.core.state.objects.scope import Scope
@@ -22,7 +25,7 @@ from resilient.core.state.objects.walk import Fate, Ruling
 NAME = "(script)"
 """The name of the scope among the protected objects."""
 
-PLACE = "(loop)"  # the field with `LoopScope.place`
+PLACE = "(loop)"  # the field with `LoopScope.places`
 
 
 class LoopScope:
@@ -30,7 +33,7 @@ class LoopScope:
 
     Attributes:
         scope: None before `begin`.
-        place: says where a loop without `job.epochs` begins; see loop_start.py.
+        places: of the first and of the newest loop without `job.epochs`; see loop_start.py.
         handled: the arguments of `job.mark_handled`.
         left_out: the objects that a framework or a loader looks after.
         depth: the number of frames that lie outside of the train function.
@@ -38,7 +41,7 @@ class LoopScope:
 
     def __init__(self) -> None:
         self.scope: Scope | None = None
-        self.place: tuple[Any, ...] = ()
+        self.places: tuple[Any, ...] = ()
         self.handled: Collection[str] = ()
         self.left_out: list[object] = []
         self.depth = sys.maxsize
@@ -51,18 +54,35 @@ class LoopScope:
         self._roots = replace(roots, classifier=roots.classifier.variant(self.left_out))
         self._aliases = aliases
 
-    def begin(self, *, is_final: bool = True, keeps_changes: bool = False) -> None:
+    def begin(self, *, is_final: bool = True) -> None:
         """Take the objects that the script can reach from here, and restore them.
 
         Args:
             is_final: the setup makes no further object for which a field could wait.
-            keeps_changes: the changes since the last call belong to the training.
         """
-        fields = self._fields() if keeps_changes else self._waiting
         self.scope = None  # it may have the last references to large objects
         self.scope = Scope(NAME, self._find_roots(), self._aliases, self.handled)
         self._is_final = is_final
-        self._write(fields, ())
+        self._write(self._waiting, ())
+
+    def copy_fields(self) -> dict[str, Any]:
+        """Return the current fields for `write`, with copies of their tensors."""
+        tensors: list[Tensor] = []
+
+        def put(_: str, tensor: Tensor) -> str:
+            tensors.append(tensor.detach().clone())
+            return str(len(tensors) - 1)
+
+        fields: dict[str, Any] = unpack(
+            pack(self._fields(), NAME, put), lambda k, _: tensors[int(k)]
+        )
+        return fields
+
+    def undo_begin(self) -> None:
+        """Give the objects their first values again, and let their changes wait."""
+        fields = self.copy_fields()
+        self._write({}, ())
+        self.scope, self._waiting, self._is_final = None, fields, False
 
     @property
     def is_waiting(self) -> bool:
@@ -121,12 +141,12 @@ class LoopScope:
 
     def read(self) -> dict[str, Any]:
         """Return the fields as results of `Converter.to_plain`."""
-        return self._fields() | ({PLACE: self.place} if self.place else {})
+        return self._fields() | ({PLACE: self.places} if self.places else {})
 
     def write(self, fields: Mapping[str, Any], kept: Collection[str]) -> None:
         """Restore a result of `read`; see `Scope.write`."""
         fields = dict(fields)
-        self.place = fields.pop(PLACE, self.place)
+        self.places = fields.pop(PLACE, self.places)
         self._write({k: v for k, v in self._waiting.items() if k in kept} | fields, kept)
 
     def _write(self, fields: dict[str, Any], kept: Collection[str]) -> None:

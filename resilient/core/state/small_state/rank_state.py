@@ -288,13 +288,17 @@ class RankState:
         """Raise ConfigError if this rank would get a large value that has differed from its own."""
         large = {key for key in self._comparison.differing if own.values.get(key) == b""}
         for key in sorted(large & without_buffers(own.values).keys()):
-            name = name_of_field(key)
-            if object_of(key) not in owned and not is_within(name, self.fields.of_script.handled):
-                raise ConfigError(
-                    f'"{name}" has differed between the ranks, and is too large for their records, '
-                    f"so rank {self._rank} has lost its own value. Make it equal on all ranks, or "
-                    f'smaller. If the training does not need it, call job.mark_handled("{name}")'
-                )
+            if object_of(key) not in owned:
+                self.refuse_large(key)
+
+    def refuse_large(self, key: str) -> None:
+        """Raise ConfigError for a large field that differs between ranks which have no shards."""
+        if not is_within(name := name_of_field(key), self.fields.of_script.handled):
+            raise ConfigError(
+                f'"{name}" has differed between the ranks, and is too large for their records, so '
+                "a recovery gives a rank the value of another one. Make it equal on all ranks, or "
+                f'smaller. If the training does not need it, call job.mark_handled("{name}")'
+            )
 
     def _record_to_restore(
         self, step: int, data: bytes | None, reference: RankRecord

@@ -218,6 +218,8 @@ class Replicas:
             self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
         elif object_of(key) in registry.of_some and not placement.has_mesh:
             raise _unshardable(object_of(key))  # on a mesh, `check_mesh` looks for a replica
+        elif live.keeps_copy and not key.startswith(PREFIX):
+            live.rank_state.refuse_large(key)
         # Any other case is no error: a device may be faulty, or only different shards may differ.
 
     def compare_tensors(self, *, has_ddp: bool) -> None:

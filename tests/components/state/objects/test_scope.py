@@ -7,6 +7,7 @@ import functools
 import inspect
 import io
 import itertools
+import operator
 import random
 import sys
 import types
@@ -142,6 +143,13 @@ def follow(module):
     module.eval()
 
 
+def share(it):
+    if it.last is None:
+        it.all.append(last := [])
+        it.last = last
+    it.last.append(1)
+
+
 def rotate(items):
     items.move_to_end(next(iter(items)))
 
@@ -174,6 +182,7 @@ CHANGES = {  # the first value, a change that is made in each step, and how to r
     "library": (cyclic, lambda v: v.add(f"child{len(v.children)}"), in_cycle),
     "reference": (two_meters, switch, lambda v: (repr(v), v.current is v.all[1])),
     "function": (lambda: {"act": torch.relu}, lambda v: v.update(act=torch.tanh), repr),
+    "shared": (lambda: types.SimpleNamespace(all=[], last=None), share, repr),
     "module": (teacher, follow, lambda v: (repr(v.state_dict()), v[0].training)),
 }  # fmt: skip
 
@@ -324,6 +333,19 @@ def test_handled_objects_and_the_flag_of_a_signal_handler_are_left_alone():
     assert call.keys() == ["flags.a"]
 
 
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_a_signal_handler_may_keep_its_flag_in_a_dictionary(has_changed):
+    def set_up(call):
+        call.local.it = {"best": 0, "stop": False}
+
+    old = Call(set_up)
+    old.local.it["best"] += has_changed
+    with old.scope.ignoring_changes():
+        old.local.it["stop"] = True
+    old.local.it["best"] = 5
+    assert Call(set_up, old).local.it == {"best": 5, "stop": False}
+
+
 def test_a_hook_may_fill_a_dictionary():
     def set_up(call):
         taps = call.local.taps = {}
@@ -338,11 +360,13 @@ def test_a_hook_may_fill_a_dictionary():
 
 
 def looping():
-    (cycle := []).append(cycle)
+    (cycle := [torch.ones(1)]).append(cycle)
     return cycle
 
 
-@pytest.mark.parametrize("make", [lambda: nn.Linear(1, 1), looping])
+@pytest.mark.parametrize(
+    "make", [lambda: nn.Linear(1, 1), looping, lambda: collections.defaultdict(lambda: 0)]
+)
 def test_what_the_script_makes_and_no_checkpoint_can_hold_is_refused(make):
     call = Call(holding(dict))
     call.local.it["best"] = make()
@@ -428,22 +452,26 @@ def test_a_protected_value_is_not_saved_twice():
     assert not call.keys()
 
 
-@pytest.mark.parametrize("kind", ["arrays", "samples", "texts"])
+@pytest.mark.parametrize("kind", ["arrays", "samples", "texts", "documents"])
 def test_the_cost_of_a_checkpoint_does_not_grow_with_the_data(kind, monkeypatch):
     def cost(size: int) -> tuple[int, int]:
         make = {
             "arrays": lambda: [numpy.zeros(size << 8) for _ in range(3)],
             "samples": lambda: [(numpy.zeros(2), [1]) for _ in range(size)],
             "texts": lambda: ["a"] * (size << 6),
+            "documents": lambda: [[0] * 1000 for _ in range(size >> 3)],
         }
         call, read, hash_of = Call(holding(make[kind])), [], marks.hash_of
         with monkeypatch.context() as patches:
             patches.setattr(marks, "hash_of", lambda data: read.append(len(data)) or hash_of(data))
             assert not call.keys()
-        return sum(read), len(call.scope.scope._unchanged._elements) - size * (kind == "samples")
+        return sum(read), len(call.scope.scope._unchanged._elements) - {
+            "samples": size,
+            "documents": size >> 3,
+        }.get(kind, 0)
 
     monkeypatch.setattr(scope, "MAX_READ_BYTES", 3 << 20)
-    assert cost(1 << 13) == cost(1 << 14)
+    assert all(map(operator.ge, cost(1 << 13), cost(1 << 14)))
 
 
 @pytest.mark.parametrize("holder", ["variable", "attribute"])
