@@ -25,8 +25,8 @@ from msgspec.structs import asdict
 
 from resilient.errors import UnsupportedFormat
 
-FORMAT_VERSION = 10
-VERSIONS = 5, 6, 10
+FORMAT_VERSION = 11
+VERSIONS = 5, 6, 10, 11
 """The formats that this release reads. No release has written formats 7 to 9."""
 
 _DICT = 2  # the tag of a dict in a node; see state/encoding.py
@@ -98,14 +98,14 @@ def manifest(data: bytes, version: int) -> bytes:
 
 def metadata(data: bytes, version: int) -> bytes:
     """Migrate the MessagePack of a `Metadata`."""
-    if version > 10 or (version == 10 and b"job.history" not in data):
+    if version >= 11:
         return data
     value = decode(data)
     if version < 6:
         _metadata_to_6(value)
     if version < 10:
         _metadata_to_10(value)
-        value["record"] = value["record"] and record(value["record"], version)
+    value["record"] = value["record"] and record(value["record"], version)
     value["objects"].pop("job.history", None)  # it said from where steps could be recomputed
     return encode(value)
 
@@ -116,9 +116,11 @@ def record(data: bytes, version: int, read_metadata: Callable[[], bytes] = bytes
     Args:
         read_metadata: returns the stored `Metadata` of shard 0 of the same checkpoint.
     """
-    if version >= 10:
+    if version >= 11:
         return data
     value = decode(data)
+    if version == 10:
+        return encode(value[:10])  # its last field has listed hooks, for a check that is gone
     if not value[4]:
         _complete_record(value, decode(decode(read_metadata())["record"]))
     if version < 6:

@@ -202,6 +202,8 @@ NO_PATCHES = {
     "agent.py: starter.fork(order, None).listener",
     "internals.py: _listeners[id(owner)]",
     "batch_hooks.py: self._epochs.shown_step",
+    *("scope.py: converter.name_of", "scope.py: converter.object_named"),
+    "protect.py: self.fields.step",
     *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),
     # Each call of the train function begins with the first values.
     "switches.py: sys.argv[:]",

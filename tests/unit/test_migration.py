@@ -10,7 +10,7 @@ from resilient.core.state.encoding import decode, encode
 from resilient.core.state.small_state.record import record_of
 from resilient.errors import UnsupportedFormat
 
-RELEASES = {"0.1.0": (5, 6), "0.2.0": (10,), "0.3.0": (10,)}
+RELEASES = {"0.1.0": (5, 6), "0.2.0": (10,), "0.3.0": (11,)}
 """The formats that each release has written. Only the entry of the coming release may change."""
 
 

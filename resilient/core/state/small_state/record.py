@@ -68,7 +68,6 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         of_loaders: `Hooks.own_state` of each protected loader.
         digests: of the state that replicas have in common; see training/replicas.py.
             Earlier releases have also kept that of the version before.
-        early_hooks: only keeps the place of a field of format 10.
         files: the files that the script has used on this rank; see files/known.py.
         next_step: what an extension knows about the step after this one. It is the only field that
             may grow after the checkpoint; see `RecordLog.amend`.
@@ -84,7 +83,6 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     generation: int = -1
     of_loaders: Values = {}
     digests: tuple[StateDigest, ...] = ()
-    early_hooks: tuple[str, ...] = ()
     files: bytes = b""
     next_step: bytes = b""
 

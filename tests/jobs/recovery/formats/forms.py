@@ -20,6 +20,7 @@ STORED_TYPES = {
     "core.state.disk.checkpoint_files": ["FileIndex"],
     "core.state.manifest": ["Manifest", "Metadata"],
     "core.state.small_state.record": ["RankRecord"],
+    "core.files.known": ["KnownFile"],
     "core.data.beside.passes": ["_SavedPass"],
     "core.data.indexed": ["_Own"],
     "core.data.sampling": ["DrawStart"],

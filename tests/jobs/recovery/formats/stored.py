@@ -39,6 +39,7 @@ CASES = {
     "diloco": Case(),
     "kept": Case(6),
     "trainings": Case(6),
+    "unprotected": Case(11),
     "trainer": Case(package="transformers"),
     "lightning": Case(package="lightning"),
     "accelerate": Case(package="accelerate"),

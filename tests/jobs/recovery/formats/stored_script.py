@@ -133,6 +133,28 @@ def ddp(job):
     return fit(job, model, optimizer, loader, lambda: list(other), scheduler=halving(optimizer))
 
 
+def unprotected(job):
+    """Only the model and the optimizer are protected, and no step clears its gradients."""
+
+    def next_number():
+        nonlocal count
+        count += 1
+        return count
+
+    model, count, draws = Net(), 0, random.Random(1)
+    optimizer, meter, labels, total = sgd(model.parameters()), Meter(), {"a": 0}, torch.zeros(4)
+    model = DistributedDataParallel(model)
+    job.protect(model=model, optimizer=optimizer)
+    for _ in range(job.step, NUM_STEPS):
+        x = torch.full((2, 4), float(draws.randrange(4)))
+        model(x).backward()
+        meter.sums.append(labels.setdefault(f"{next_number() % 3}", len(labels)))
+        total.add_(x[0])
+        optimizer.step()
+        job.commit()
+    return state_of(model, optimizer, meter.sums, total.tolist())
+
+
 def stream(job):
     model = DistributedDataParallel(Net())
     return fit(job, model, Counting(model.parameters(), momentum=0.5), job.loader(Stream(), 2))
