@@ -39,7 +39,7 @@ from resilient_run.core.decisions.job.handlers import failures as failure_handle
 from resilient_run.core.decisions.members import donors, waits
 from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import policy as machines_policy
-from resilient_run.ext.machines import trials
+from resilient_run.ext.machines import standing, trials
 from resilient_run.ext.machines.messages import OpenTrials
 from resilient_run.ext.nan.messages import NanHistory
 from resilient_run.ext.storage import last_write, scans
@@ -508,7 +508,13 @@ def a_stop_comes_on_probation(patch: pytest.MonkeyPatch) -> None:
 @story(Outcome.DONE)
 def a_job_that_begins_again_has_a_stale_mount(patch: pytest.MonkeyPatch) -> None:
     """The job keeps the node, because the others have no state. But this node has none either."""
-    patch.setattr(trials, "too_few", lambda *_: "no state")
+    patch.setattr(trials, "has_enough_members", lambda state: False)
+
+
+@story(Outcome.DONE)
+def a_job_that_begins_again_has_a_broken_link(patch: pytest.MonkeyPatch) -> None:
+    """The job waits for the repair of a node that has no state, although others stand by."""
+    patch.setattr(standing, "has_enough_members", lambda state: False)
 
 
 @story(Outcome.OUTAGE)

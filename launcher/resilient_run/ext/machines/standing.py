@@ -22,6 +22,7 @@ from resilient_run.core.decisions.draft import DecisionDraft, without
 from resilient_run.core.decisions.faults import hand_overs
 from resilient_run.core.decisions.job.orders import abort, pause_soon, staff
 from resilient_run.core.decisions.members.next_members import (
+    has_enough_members,
     next_step,
 )
 from resilient_run.core.decisions.records import Exclusion
@@ -113,12 +114,13 @@ def acquit(
 
 
 def can_do_without(state: JobState, node: str) -> bool:
-    """Return whether the other nodes are enough, and have a state from which they can continue."""
+    """Return whether the other nodes are enough, and need no state of this one to continue."""
     assert state.plan is not None
     if node not in state.plan.nodes and not state.may_hold(node):
         return True
     finding = Finding("", state.committed_step, Ground.NODE_TEST)  # so it is no donor
-    return next_step(_with_exclusion(state, node, finding)) is not None
+    after = _with_exclusion(state, node, finding)
+    return next_step(after) is not None if state.may_hold(node) else has_enough_members(after)
 
 
 def findings(state: JobState) -> Mapping[str, Finding]:

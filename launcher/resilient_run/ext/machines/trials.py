@@ -37,10 +37,9 @@ from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.orders import wait_for_killed
 from resilient_run.core.decisions.members.membership import choose_members
 from resilient_run.core.decisions.members.next_members import (
-    best_members,
     find_state,
+    has_enough_members,
     next_step,
-    too_few,
 )
 from resilient_run.core.decisions.members.standby import standby_nodes
 from resilient_run.core.decisions.state import JobState
@@ -190,8 +189,7 @@ def _to_standby_nodes(state: JobState, case: Case) -> Sequence[Trial]:
     trials = [Trial.of_suspect(node, case.finding) for node in sorted(case.nodes)]
     after = state.updated(OpenTrials, trials=(*state[OpenTrials].trials, *trials))
     if not state.roster.inside and next_step(state) is None:  # so there is no step to lose
-        chosen = best_members(after)
-        return () if too_few(after, chosen, chosen.coming) else trials
+        return trials if has_enough_members(after) else ()
     step, newest = next_step(after), find_state(state, choose_members(state)).resume_point
     return trials if step is not None and (newest is None or step >= newest.step) else ()
 

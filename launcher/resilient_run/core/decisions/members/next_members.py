@@ -141,6 +141,12 @@ def _needed(state: JobState, held: list[Group], unread: dict[str, Copies]) -> di
     return {node: whole.step for index, node in enumerate(unread, 1) if index in needed}
 
 
+def has_enough_members(state: JobState) -> bool:
+    """Return whether the job has the nodes and the ranks to continue, with or without a state."""
+    chosen = best_members(state)
+    return not too_few(state, chosen, chosen.coming)
+
+
 def next_step(state: JobState) -> int | None:
     """Return the step from which the job would continue, or None if it lacks nodes or a state."""
     chosen = best_members(state)
