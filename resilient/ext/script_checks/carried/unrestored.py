@@ -174,7 +174,9 @@ class Unrestored:
                 continue
             seen.add(id(value))
             parts: Iterable[tuple[Any, Any]] = ()
-            if id(value) in self._keepers:
+            # The adapter of a framework looks after the optimizer and the iterators of its engine.
+            is_engine = issubclass(kind, nn.Module) and is_of_framework(str(kind.__module__))
+            if is_engine or id(value) in self._keepers:
                 continue
             if issubclass(kind, Optimizer) or self.is_iterator(value):
                 yield path.replace("._modules.", "."), value
