@@ -177,7 +177,7 @@ def parts_in(loader: Any, ignored: Collection[int] = ()) -> dict[str, Any]:
 
 def _settings_in(parts: dict[str, Any]) -> dict[str, Any]:
     """Return the namespaces and dataclasses that the parts hold, such as a `resilient.State`."""
-    found: dict[str, Any] = {}
+    found: dict[int, tuple[str, Any]] = {}
     for path, part in parts.items():
         for name, value in attributes_in(part).items():
             kind = type(value)

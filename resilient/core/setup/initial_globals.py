@@ -10,8 +10,9 @@ The rule has two exceptions:
 
 * **What an import changes stays,** because Python imports a module only once in a process. So the
   changes of an import in the train function become a part of the first values.
-* **A variable's container that the preamble has left empty stays as it is.** It exists to collect
-  something, such as all losses, which the script would lose. It is called a *collector*.
+* **A variable's container that the preamble and the setup have left empty stays as it is.** The
+  script may have asked for this with `job.mark_handled`. Otherwise a checkpoint restores what the
+  loop puts into it. It is called a *collector*.
 
 `job.build` leaves out a factory in the second call. So it repeats the `Effects` of this factory.
 """
@@ -153,6 +154,8 @@ class InitialGlobals:
             holders[:] = [holder for holder in holders if not holder.is_state]
             for holder in holders:
                 holder.is_collector = False
+        for holder in self._script:  # each call would add its part once more
+            holder.is_collector = holder.is_collector and not holder.changes(holder.first)
         self._script.end_set_up()
         self._stuck = self._stuck or self._script.changed_in_set_up
 

@@ -645,3 +645,9 @@ def test_the_order_of_an_epoch_takes_four_bytes_for_each_sample():
     finally:
         tracemalloc.stop()
     assert len(drawn) == len(data) // 32 and kept_bytes < 5 * len(data)
+
+
+def test_a_sampler_that_stands_for_an_endless_one_is_refused_at_once():
+    sampler = torch.utils.data.RandomSampler(range(9), replacement=True, num_samples=10**10)
+    with pytest.raises(ConfigError, match="RandomSampler has 10,000,000,000 items"):
+        read_all(sampler)

@@ -115,6 +115,7 @@ def test_the_repeated_code_before_the_batches_replaces_no_file(tmp_path: Path):
 
     for last_step in 4, 5:
         with process.enter(point) as job:
+            job.mark_handled("seen")
             train_until(job, last_step, save)
         point = newest_in(process)
     assert seen == [0, 1, 1] and torch.load(tmp_path / "1") == 2

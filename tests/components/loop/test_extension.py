@@ -17,7 +17,7 @@ SET_UP = [
 ]
 STEP = ["before_optimizer", "before_step_end"]
 AFTER_STEP = ["after_step", "after_read", "between_steps", "after_batches"]
-OTHERS = ["begin_epoch", "begin_return", "end_return", "finish", "close"]
+OTHERS = ["begin_epoch", "finish", "close"]
 
 
 class Witness(CallExtension):
@@ -54,7 +54,7 @@ def test_the_hooks_come_in_their_documented_order():
     first_step = [*STEP, "after_step", "after_read", "between_steps"]
     held_step = [*STEP, "after_batches"]
     loop = ["begin_epoch", "between_steps", *first_step, *held_step]
-    end = ["begin_return", "after_step", "after_read", "end_return", "finish", "close"]
+    end = ["after_step", "after_read", "finish", "close"]
     assert witness.seen == SET_UP + loop + end
 
 

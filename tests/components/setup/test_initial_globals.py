@@ -411,6 +411,13 @@ def test_a_collector_stays(start: Start) -> None:
     assert [(process.first.set_back(), process.call()) for _ in range(3)][-1] == ("", 3)
 
 
+def test_a_container_that_the_set_up_fills_is_set_back(start: Start) -> None:
+    process = start("hooks = []", "hooks.append(1); return len(hooks)")
+    process.call()
+    process.first.end_set_up({})
+    assert (process.first.set_back(), process.call()) == ("", 1)
+
+
 def test_what_an_import_has_changed_stays(start: Start, tmp_path: Path) -> None:
     (tmp_path / "site-packages/case_library.py").write_text(LIBRARY)
     (tmp_path / "case_models.py").write_text(

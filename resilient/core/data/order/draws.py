@@ -7,9 +7,12 @@ index than a plain integer stays the object that its sampler has given.
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, batched, chain
+from operator import length_hint
 from typing import Any
 
 from torch.utils.data import BatchSampler
+
+from resilient.errors import ConfigError
 
 _CHUNK = 1 << 12  # items that are objects at the same time
 _LIMIT = 1 << 31
@@ -45,7 +48,17 @@ def in_batches(indices: Sequence[Any], size: int, *, drop_last: bool) -> Sequenc
 
 
 def read_all(sampler: Iterable[Any]) -> Sequence[Any]:
-    """Return the items of a sampler, which are indices or batches."""
+    """Return the items of a sampler, which are indices or batches.
+
+    Raises:
+        ConfigError: it is so long that it stands for an endless one.
+    """
+    if (length := length_hint(sampler)) > _LIMIT:
+        raise ConfigError(
+            f"{type(sampler).__name__} has {length:,} items, and job.loader() reads a sampler to "
+            f"its end, up to {_LIMIT:,} items. Give it the length of one epoch, or keep your own "
+            "loader with job.loader(DataLoader(...), rebuild=False)"
+        )
     indices, borders = array("i"), array("q", [0])
     found: Sequence[Any] = []
     for chunk in (chunks := batched(sampler, _CHUNK, strict=False)):

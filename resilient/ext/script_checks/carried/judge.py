@@ -18,7 +18,13 @@ from resilient.core.state.objects.walk import ATOMS, CONTAINERS
 from resilient.ext.script_checks.carried import names, positions, refusal
 from resilient.ext.script_checks.carried.clocks import times_in
 from resilient.ext.script_checks.carried.refusal import Carried
-from resilient.ext.script_checks.carried.source import Source, text_of, variable_of, writes
+from resilient.ext.script_checks.carried.source import (
+    Source,
+    assignments,
+    text_of,
+    variable_of,
+    writes,
+)
 from resilient.ext.script_checks.carried.unrestored import Unrestored, has_data
 
 _STARTS_WORK = re.compile(r"\.submit\(|(Thread|Process|Popen|async_save)\(|async_op=True")
@@ -127,7 +133,10 @@ class Site:
                 text = refusal.SWITCHED
             is_known = bool(first) and (bool(self.protect_line) or not read_by(first[0]))
             place = source.place_of([*stores, loop][0])
-            row = Carried(name, place, text, text_of(first[0]) if is_known else "None")
+            initial = text_of(first[0]) if is_known else "None"
+            if is_known and sum(it is first[0] for _, it in assignments(source.function)) > 1:
+                initial = name  # the value is unpacked, or has several names
+            row = Carried(name, place, text, initial)
             # `model = model.to(device)` may keep the object, and `began = now()` may give a clock.
             may_stay = is_restored and name in read_by(*given)
             is_unseen = value is None and all(re.fullmatch(r"\w+\(\)", text_of(it)) for it in given)

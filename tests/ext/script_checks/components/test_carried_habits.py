@@ -192,6 +192,15 @@ def microbatches_that_begin_at_the_step(job, model):
             job.commit()
 
 
+@expect("low", advice="State(low=low)")
+def a_first_value_that_is_unpacked(job, model):
+    low, _ = DATA[0].aminmax()
+    job.protect()
+    for _ in range(job.step, 9):
+        low = low * 2
+        job.commit()
+
+
 @expect("DATA")
 def data_from_its_beginning(job, model):
     job.protect()
