@@ -41,7 +41,7 @@ else:
 
 
 _USUAL_MAX_SLOTS = 16
-_calls: set[str] = set()  # the names of the train functions that this process has called
+_has_called = False  # this process has called a train function
 
 
 @overload
@@ -126,7 +126,8 @@ def _decorate(options: _Options, fn: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(fn)
     def main(*args: Any, **kwargs: Any) -> Any:
         children.check_guard()
-        _calls.add(fn.__name__)
+        global _has_called
+        _has_called = True
         script_call = _ScriptCall(fn, args, kwargs, options)
         return script_call.run(sys._getframe(1))
 
@@ -260,7 +261,7 @@ def _sequence_of_trainings() -> TrainingSequence | None:
 def _warn_if_not_called(fn: Callable[..., Any]) -> None:
     """Warn at exit if the script has called no train function, and never names this one."""
     path = fn.__code__.co_filename
-    if _calls or os.environ.get("RANK", "0") != "0" or not os.path.isfile(path):
+    if _has_called or os.environ.get("RANK", "0") != "0" or not os.path.isfile(path):
         return
     with open(path, errors="replace") as file:
         num_uses = len(re.findall(rf"\b{fn.__name__}\b", file.read()))

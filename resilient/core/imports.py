@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from resilient.core.patches import patch
+from resilient.errors import ConfigError
 
 MAX_CHARS = 100_000
 """The length of all names in one message. The first imports matter most: they import the others."""
@@ -110,6 +111,8 @@ def user_line(error: BaseException) -> str:
     for one in (error, error.__cause__):
         with contextlib.suppress(Exception):  # the user's own `__str__` may raise
             frames += _FRAME.findall(str(one))
+    if isinstance(error, ConfigError) and all(one[0].startswith(OWN_DIRECTORY) for one in frames):
+        return ""  # it is about the train function as a whole
     frames = [frame for frame in frames if not is_library(frame[0])] or frames
     return "{}:{} in {}".format(*frames[-1]) if frames else ""
 

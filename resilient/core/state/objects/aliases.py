@@ -86,6 +86,13 @@ class Aliases:
                 return (_ITSELF if tensor is value else _DETACHED) + key
         return None
 
+    def path_of_module(self, module: nn.Module) -> str | None:
+        """Return the path of a protected module or of one of its submodules, or None."""
+        return next((path for path, owner in self._owners if owner is module), None)
+
+    def module_at(self, path: str) -> nn.Module | None:
+        return next((owner for own, owner in self._owners if own == path), None)
+
     def name_keys(self, items: dict[Any, Any]) -> dict[Any, Any]:
         """Return the items with a name in place of each key that is an alias."""
 

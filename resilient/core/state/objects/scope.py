@@ -111,8 +111,8 @@ class Scope:
         self.converter = converter = Converter(roots.classifier.is_foreign, aliases)
         converter.learns = False
         # A method would form a cycle, which would keep the objects of a dropped scope alive.
-        converter.name_of = partial(_path_of, reach)
-        converter.object_named = partial(_object_at, reach)
+        converter.name_of = partial(_path_of, reach, aliases)
+        converter.object_named = partial(_object_at, reach, aliases)
         nodes = reach.nodes.values()
         for node in nodes:
             self._allow(node)
@@ -508,17 +508,21 @@ def is_within(path: str, names: Iterable[str]) -> bool:
     return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
 
 
-def _path_of(reach: Reach, value: Any) -> str | None:
+def _path_of(reach: Reach, aliases: Aliases, value: Any) -> str | None:
     node = reach.nodes.get(id(value))
+    if node is None and isinstance(value, nn.Module):
+        return aliases.path_of_module(value)
     # Python shares equal tuples, so their identity says nothing.
     is_named = node and not (node.is_declared or node.is_sample or type(value) is tuple)
     return node.path if node and is_named else None
 
 
-def _object_at(reach: Reach, path: str) -> Any:
-    if (node := reach.find(path)) is None:
+def _object_at(reach: Reach, aliases: Aliases, path: str) -> Any:
+    if (node := reach.find(path)) is not None:
+        return node.value
+    if (module := aliases.module_at(path)) is None:
         raise ConfigError(f"the setup has not created {shown(path)} again")
-    return node.value
+    return module
 
 
 def _paths_for(name: str) -> tuple[str, str]:

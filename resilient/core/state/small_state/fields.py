@@ -39,7 +39,6 @@ from resilient.core.state.small_state.loop_scope import LoopScope
 from resilient.core.state.small_state.record import Values, dump_fields
 from resilient.core.state.snapshot import StateSnapshot, Tensors, on_device
 from resilient.core.torch_private.ddp import comm_hook_states
-from resilient.core.torch_private.tensors import submodules
 from resilient.errors import ConfigError
 
 
@@ -150,13 +149,11 @@ class ProtectedFields:
             restored += entry.made_parts()
             inner += entry.attributes.left_out.items()
             inner.append((f"{entry.name}.step", inspect.unwrap(type(entry.optimizer).step)))
-        named = dict(protected)
-        for name, value in protected.items():
+        for value in protected.values():
             if isinstance(value, nn.Module):
-                named |= submodules(value, name)
                 restored += (p.grad for p in value.parameters() if p.grad is not None)
         declaring = {name: value for name, value in protected.items() if _declares_state(value)}
-        return Roots([], [], inner, declaring, named, known.variant(restored))
+        return Roots([], [], inner, declaring, protected, known.variant(restored))
 
     def begin_checkpoint(self, step: int) -> None:
         """Prepare for the first read of a step that has ended."""

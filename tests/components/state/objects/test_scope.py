@@ -320,6 +320,17 @@ def test_what_serves_the_process_stays_with_it(library):
     assert log.count == 2
 
 
+def test_a_reference_to_a_part_of_the_model_is_restored():
+    def set_up(call):
+        call.local.it = {}
+        return {"layers": nn.Sequential(nn.Tanh(), nn.Tanh())}
+
+    old = Call(set_up)
+    old.local.it["current"] = old.layers[1]
+    new = Call(set_up, old)
+    assert new.local.it["current"] is new.layers[1]
+
+
 def test_handled_objects_and_the_flag_of_a_signal_handler_are_left_alone():
     def set_up(call):
         meter = Meter()

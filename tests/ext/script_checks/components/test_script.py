@@ -505,4 +505,6 @@ def test_a_mistake_is_one_line(capfd, script):
         resilient.train(script().run)()
     assert ended.value.code == 2
     (line,) = capfd.readouterr().err.splitlines()
-    assert line.startswith(f"resilient: {__file__}:") and MISTAKES[script] in line
+    # Only the return shows that a script has not searched for a rate in its setup.
+    place = "job.protect(" if script is ProtectsNothing else f"{__file__}:"
+    assert line.startswith(f"resilient: {place}") and MISTAKES[script] in line

@@ -20,7 +20,7 @@ from tests.support.waiting import ENDLESS_S, wait_until
 
 MANAGED = """
 import time, torch, resilient
-data = torch.utils.data.TensorDataset(torch.randn(64, 4096))
+data = torch.utils.data.TensorDataset(torch.ones(64, 4096))
 @resilient.train
 def main(job):
     net = torch.nn.parallel.DistributedDataParallel(job.build(lambda: torch.nn.Linear(4096, 1)))
