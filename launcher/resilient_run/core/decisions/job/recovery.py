@@ -601,10 +601,11 @@ def _next_plan(
     last, resume_point = state.plan, found.resume_point
     assert last is not None and resume_point is not None
     if progress.num_total_losses(state, resume_point.step) >= progress.MAX_TOTAL_LOSSES:
+        advice = "lower --checkpoint-every" if state.config.is_durable else "set --checkpoint-dir"
         return Ending(
             Outcome.UNRECOVERABLE,
             f"all nodes were lost {progress.MAX_TOTAL_LOSSES} times, and the job is still at step "
-            f"{resume_point.step}. Give the nodes more memory, or lower --checkpoint-every",
+            f"{resume_point.step}. Give the nodes more memory, or {advice}",
         )
     generation = last.generation + (state.phase is not Phase.FORMING)
     store = state.stores.get(generation)
