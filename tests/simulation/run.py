@@ -84,7 +84,7 @@ def run(
     # time.
     gc.disable()
     try:
-        cluster.run(bound_s(cluster.settings))
+        cluster.run(bound_s(chosen) + repeated_s(chosen, injected))
     except CheckFailed as failed:
         violation = Violation(failed.checker, failed.text, failed.time_s)
     except Exception:
@@ -141,6 +141,17 @@ def bound_s(chosen: Settings) -> float:
     # Without a checkpoint, the job begins again twice for each step that it then skips.
     num_passes = 3 + 2 * NanConfig.of(config).max_skips * (chosen.has_nan and not config.is_durable)
     return 2 * recovery_s + 2 * config.grace_s + 200 * num_passes * chosen.step_s + write_s
+
+
+def repeated_s(chosen: Settings, faults: Sequence[InjectedFault]) -> float:
+    """Return how long a job without checkpoints may repeat steps before a deadlock ends it.
+
+    Each of its attempts begins at step 0, and takes as long to reach the deadlock as the first one.
+    """
+    if chosen.config.makes_copies or chosen.checkpoint_steps:
+        return 0.0
+    attempt_s = max((fault.at_s for fault in faults if fault.kind == "deadlock"), default=0.0)
+    return chosen.config.max_generations_without_progress * attempt_s
 
 
 if __name__ == "__main__":

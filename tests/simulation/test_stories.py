@@ -46,6 +46,7 @@ from resilient_run.ext.storage import last_write, scans
 from resilient_run.ext.storage.node_policy import (
     WatchedWriters,
 )
+from tests.simulation import run as runs
 from tests.simulation import story as stories
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
@@ -517,6 +518,18 @@ def a_job_that_begins_again_has_a_broken_link(patch: pytest.MonkeyPatch) -> None
     patch.setattr(standing, "has_enough_members", lambda state: False)
 
 
+@story(Outcome.UNRECOVERABLE)
+def a_job_that_begins_again_has_a_deadlock(patch: pytest.MonkeyPatch) -> None:
+    """The check leaves no time for the 30 attempts that the options allow, each from step 0."""
+    patch.setattr(runs, "repeated_s", lambda *_: 0.0)
+
+
+@story(Outcome.UNRECOVERABLE)
+def all_nodes_are_lost_ten_times(patch: pytest.MonkeyPatch) -> None:
+    """The check does not count these losses, so it takes their limit for no reason to end."""
+    patch.setattr(OutcomeChecks, "_has_lost_all_nodes", lambda checks: False)
+
+
 @story(Outcome.OUTAGE)
 def the_time_of_an_outage_ends_while_the_ranks_leave(patch: pytest.MonkeyPatch) -> None:
     """The check counts the time only up to the error of the last attempt."""
@@ -558,6 +571,18 @@ def test_a_story_fails_only_without_its_fix(name: str) -> None:
                 assert result.outcome is outcome
                 return
     pytest.fail(f"the story no longer breaks the promise {told.promise!r} without its fix")
+
+
+def test_nine_losses_of_all_nodes_are_no_reason_to_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One of the losses comes before the ranks could train, so the job has counted only eight."""
+    monkeypatch.setattr(progress, "MAX_TOTAL_LOSSES", 8)
+    result = stories.load(stories.FOLDER / "all_nodes_are_lost_ten_times.json").run()
+    assert broken(result) == "legitimate end"
+
+
+def test_a_job_without_a_checkpoint_directory_is_told_to_set_one() -> None:
+    result = stories.load(stories.FOLDER / "all_nodes_are_lost_ten_times.json").run()
+    assert any("more memory, or set --checkpoint-dir" in line for line in result.trace)
 
 
 def test_each_file_is_a_story() -> None:

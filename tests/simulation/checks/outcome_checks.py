@@ -9,7 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.model import SIGKILL_STATUS, Outcome, Slot, Worker
+from resilient.core.protocol.model import SIGKILL_STATUS, Outcome, Plan, Slot, Worker
 from resilient_run.core.decisions.cluster import log as ch
 
 if TYPE_CHECKING:
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from tests.simulation.world.generation_model import GenerationModel
 
 SLACK_S = 5.0
+MAX_TOTAL_LOSSES = 10
+"""A job may end if it loses all nodes with ranks this often without a newer checkpoint."""
 
 
 class OutcomeChecks:
@@ -37,7 +39,9 @@ class OutcomeChecks:
         self.crashes: dict[Worker, tuple[int, str]] = {}
         self._lack_since_s: float | None = 0.0
         self.told_term: int | None = None
+        self._plan: Plan | None = None  # the newest one
         self._published_s = 0.0
+        self._num_total_losses = 0  # before the newest plan, since the resume point has last risen
         self._before_plan_s = 0.0  # the longest time between two plans since the last step
         self._published_term = 0
         self._num_raised_before_plan = 0
@@ -67,6 +71,10 @@ class OutcomeChecks:
         elif isinstance(change, ch.LeaderChanged):
             self._succeeded.clear()  # the reports of a node are deleted with its lease
         elif isinstance(change, ch.Published):
+            self._num_total_losses += self._has_lost_all_nodes()
+            if self._plan and change.plan.resume_point.step > self._plan.resume_point.step:
+                self._num_total_losses = 0
+            self._plan = change.plan
             earlier_s = self._before_plan_s if self._stepped[-2:] == [None, None] else 0.0
             self._before_plan_s = max(earlier_s, self.cluster.timeline.now_s - self._published_s)
             self._published_s = self.cluster.timeline.now_s
@@ -183,8 +191,13 @@ class OutcomeChecks:
         if not self._is_done():
             return False
         plan = self.checks.plans[max(self.checks.plans)]
-        are_lost = all(self._gone_s[node] > self._published_s for node in plan.nodes)
-        return are_lost and any(member.worker not in self._succeeded for member in plan.members)
+        is_unknown = any(member.worker not in self._succeeded for member in plan.members)
+        return is_unknown and self._has_lost_all_nodes()
+
+    def _has_lost_all_nodes(self) -> bool:
+        """Return whether each node of the newest plan was lost after its publication."""
+        plan = self._plan
+        return plan is not None and all(self._gone_s[n] > self._published_s for n in plan.nodes)
 
     def _is_drained(self) -> bool:
         return self.cluster.asked_to_drain
@@ -285,6 +298,8 @@ class OutcomeChecks:
         if len(stepped) == config.max_generations_without_progress and not any(
             map(self._made_progress, stepped, self._newest_steps_before[last])
         ):
+            return True
+        if self._num_total_losses + self._has_lost_all_nodes() >= MAX_TOTAL_LOSSES:
             return True
         return self._all_copies_are_lost() or self._too_few_slots() or self._lacks_nodes()
 
