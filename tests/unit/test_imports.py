@@ -204,6 +204,8 @@ NO_PATCHES = {
     "batch_hooks.py: self._epochs.shown_step",
     *("scope.py: converter.name_of", "scope.py: converter.object_named"),
     "protect.py: self.fields.step",
+    *("fields.py: self._converter.link_of", "fields.py: self._converter.object_named"),
+    *("fields.py: self._converter.made", "fields.py: self.of_script.after_begin"),
     *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),
     # Each call of the train function begins with the first values.
     "switches.py: sys.argv[:]",

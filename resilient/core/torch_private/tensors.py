@@ -49,7 +49,7 @@ def has_own_dispatch(tensor: Tensor) -> bool:
 
 def is_dtensor(value: Any) -> bool:
     """Return whether the value is a DTensor, without importing the module of DTensor."""
-    return hasattr(value, "_local_tensor")
+    return isinstance(value, Tensor) and hasattr(value, "_local_tensor")
 
 
 _inner_names: dict[type, str] = {}

@@ -9,9 +9,10 @@ Each changed variable or attribute is one field, and so is the content of each c
 The tensors in one container or module share a field. What has changed once stays in all later
 checkpoints, without further comparisons.
 
-A new value that a new process could not create is *left out*, and is never overwritten. It is a
-handle, code or an object of a library, and the first repeated step shows whether it matters. Any
-other value that cannot be copied is refused.
+A new handle, closure or object of a library cannot be copied. It is *left out*, is never
+overwritten, and the first repeated step shows whether it matters. But it is refused if it replaces
+an object of the setup for good, or would take a list along. So is any other value that cannot be
+copied.
 """
 
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -27,6 +28,8 @@ import numpy
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 from resilient.core.state.encoding import pack
 from resilient.core.state.objects.aliases import Aliases
@@ -141,6 +144,8 @@ class Scope:
         self._contents: dict[Node, None] = {}  # the objects whose content has changed
         self._left_out: dict[str, str] = {}  # the fields of the newest `read`, with the reason
         self._dropped: set[str] = set()  # the fields that are left out for good
+        self._anchored: dict[str, Any] = {}  # the newest result of `objects`
+        self._renewed: set[str] = set()  # its keys with other values than the time before
         self._may_release = False
         self._mark_unchanged()
 
@@ -254,17 +259,22 @@ class Scope:
     def objects(self) -> dict[str, Any]:
         """Return the new values, for which the script may have other names; see values.py."""
         changes = self._changes(in_arrays=False)
-        return {f"{self._name}.{field}": value for field, _, value in changes}
+        before, self._anchored = self._anchored, {field: value for field, _, value in changes}
+        self._renewed = {k for k, value in self._anchored.items() if before.get(k) is not value}
+        return {f"{self._name}.{field}": value for field, value in self._anchored.items()}
 
-    def read(self) -> dict[str, Any]:
+    def read(self, seen: dict[int, tuple[str, Any]] | None = None) -> dict[str, Any]:
         """Return the fields as results of `Converter.to_plain`. This waits for the device.
+
+        Args:
+            seen: the `Converter.seen` of the protected objects.
 
         Raises:
             ConfigError: the script has made a change that cannot be restored.
         """
         fields: dict[str, Any] = {}
         owners: dict[str, Node] = {}
-        self._left_out, self.converter.seen = {}, {}
+        self._left_out, self.converter.seen = {}, seen or {}
         for field, node, value in list(self._changes()):
             if node.is_sample:
                 self._refuse_sample(field, node)
@@ -353,12 +363,26 @@ class Scope:
                     f'the loop has put a new {type(part).__name__} into "{shown(field)}", which a '
                     f"fault would lose. Create it before job.protect(), and protect it. {accept}"
                 )
-        if all(
-            ruling.fate in (Fate.REFERENCE, Fate.ALIAS) or _is_own(part)
-            for _, part, ruling in parts
-        ):
+        known = Fate.REFERENCE, Fate.ALIAS
+        others = [it for _, it, ruling in parts if ruling.fate not in known and not _is_own(it)]
+        if any(serves_process(part) or isinstance(part, DataLoader) for part in others):
+            return
+        is_list = field.endswith(_ITEMS) and not isinstance(node.value, dict)
+        has_data = is_list and not all(map(callable, others))
+        if not others or has_data or self._replaces_for_good(field, node, value):
             cause = shown(str(error).removeprefix(f"{self._name}."))
             raise ConfigError(f'"{shown(field)}" cannot be restored, because {cause}. {accept}')
+
+    def _replaces_for_good(self, field: str, node: Node, value: Any) -> bool:
+        """Return whether a variable has lost a function, a module or a scheduler of the setup."""
+        first = self._first_variables.get(node, {}).get(field.rpartition(".")[2])
+        if isinstance(value, LRScheduler) or (callable(first) and callable(value)):
+            # The code before the batches runs again, and a step may renew a closure.
+            is_renewed = field in self._renewed and self._anchored[field] is value
+            code = getattr(value, "__code__", None)
+            is_copy = code is not None and code is getattr(first, "__code__", None)
+            return isinstance(value, LRScheduler) or not (is_renewed or is_copy)
+        return False
 
     def _refuse_sample(self, field: str, node: Node) -> None:
         """Raise ConfigError, because the walk knows only a few of the objects that may change."""
@@ -382,17 +406,20 @@ class Scope:
 
     # ------------------------------------------------------------ writing
 
-    def write(self, fields: Mapping[str, Any], kept: Collection[str] = ()) -> dict[str, Any]:
+    def write(
+        self, fields: Mapping[str, Any], kept: Collection[str], made: Mapping[str, Any]
+    ) -> dict[str, Any]:
         """Make the objects what they were when `read` returned these fields.
 
         Args:
             kept: further fields, which keep their current values.
+            made: the `Converter.made` of the protected objects.
 
         Returns:
             The fields whose objects the setup has not made, because the script is newer.
         """
         now, unknown = self.read(), {}
-        self.converter.made = {}
+        self.converter.made = dict(made)
         for field in now.keys() - fields.keys() - set(kept):
             self._reset(field, now[field])
         for field, plain in fields.items():
@@ -616,6 +643,8 @@ def _content_of(node: Node) -> Any:
     if is_dtensor(array := node.value):
         name = shown(_group_of(node).path)
         raise ConfigError(f'the loop changes the DTensors of "{name}": pass it to job.protect()')
+    if isinstance(array, numpy.ndarray) and array.dtype.fields and not array.dtype.hasobject:
+        return array.tobytes()
     if isinstance(array, (Tensor, numpy.ndarray)):
         return without_repeats(array.detach() if isinstance(array, Tensor) else array)
     return bytes(array) if isinstance(array, bytearray) else read_generator(array)[1]
@@ -644,6 +673,9 @@ def _write_content(array: Any, content: Any) -> None:
     elif isinstance(array, numpy.ndarray) and isinstance(content, numpy.ndarray):
         if (view := without_repeats(array)).shape == content.shape and view.flags.writeable:
             view[...] = content
+    elif isinstance(array, numpy.ndarray) and isinstance(content, bytes):
+        if len(content) == array.nbytes:
+            array[...] = numpy.frombuffer(content, array.dtype).reshape(array.shape)
     elif isinstance(array, bytearray):
         array[:] = content
     elif not isinstance(array, (Tensor, numpy.ndarray)):

@@ -22,7 +22,7 @@ from copy import copy
 from enum import Enum
 from operator import length_hint
 from pathlib import Path, PurePath
-from types import BuiltinFunctionType, FunctionType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
 import numpy
@@ -92,6 +92,8 @@ class Converter:
         packages: their classes may be created like those of the script, wherever they are.
         name_of, object_named: convert between the objects that each call of the train function
             has, and their names. A saved value has only the name of such an object.
+        link_of: returns such a name for an object whose content is saved as well. It returns as a
+            copy if `object_named` gives None.
         seen, made: the first path of each object that `to_plain` has met, by its id, and the object
             that `from_plain` has returned for each path. With these, an object that has several
             paths returns as one. None: it returns as several copies.
@@ -112,6 +114,7 @@ class Converter:
         self.packages: set[str] = set()
         self.is_foreign = is_foreign
         self.name_of: Callable[[Any], str | None] = lambda value: None
+        self.link_of: Callable[[Any], str | None] = lambda value: None
         self.seen: dict[int, tuple[str, Any]] | None = None
         self.made: dict[str, Any] | None = None
         self.object_named: Callable[[str], Any] = lambda name: None
@@ -180,6 +183,8 @@ class Converter:
         if (name := self.name_of(value)) is not None:
             return {_KIND: "named", "name": name}
         plain = self._plain_object(value, path, depth)
+        if (name := self.link_of(value)) is not None:
+            return {_KIND: "linked", "name": name, "value": plain}
         if self.seen is None or is_constant(value) or isinstance(value, tuple):
             return plain
         first, _ = self.seen.setdefault(id(value), (path, value))
@@ -219,6 +224,9 @@ class Converter:
             return {_KIND: "timedelta", "value": (value.days, value.seconds, value.microseconds)}
         if kind is range:
             return {_KIND: "range", "value": (value.start, value.stop, value.step)}
+        if kind is MethodType and self._is_method_of_script(value):
+            owner = self._plain(value.__self__, f"{path}.0", depth - 1)
+            return {_KIND: "method", "value": (owner, value.__name__)}
         if kind in (FunctionType, BuiltinFunctionType):
             name = f"{value.__module__}:{value.__name__}"
             return {_KIND: "function", "name": name} if _function_named(name) is value else value
@@ -240,6 +248,11 @@ class Converter:
         if is_plain_object(value) or (isinstance(value, tuple) and hasattr(kind, "_fields")):
             return {_KIND: self._name_of(kind, path), "value": parts}
         return value  # `pack` accepts it or names it
+
+    def _is_method_of_script(self, method: MethodType) -> bool:
+        """Return whether the object of a method has a name, and `_method_of` finds it there."""
+        has_name = self.name_of(method.__self__) is not None
+        return has_name and _method_of(method.__self__, getattr(method, "__name__", "")) == method
 
     def _plain_defaultdict(self, value: Any, parts: Any, path: str, *, is_anchored: bool) -> Any:
         """Return the converted items of a defaultdict in a form that also restores its factory."""
@@ -287,6 +300,8 @@ class Converter:
             return fill(there, saved) if "value" in value else there
         if name == "alias":
             return self._aliases.find(value["name"])
+        if name == "linked":
+            return saved if (linked := self.object_named(value["name"])) is None else linked
         if name == "same":
             return (self.made or {}).get(value["path"], saved)
         if name == "named":
@@ -297,6 +312,8 @@ class Converter:
                     f"{path} was the function {value['name']}, which the script lacks"
                 )
             return function
+        if name == "method":
+            return _method_of(*saved)
         if name in _TIMES:
             return _TIMES[name].fromisoformat(saved)
         if name in ("timedelta", "range"):
@@ -342,6 +359,13 @@ class Converter:
             return None
         is_of_script = is_script_module(module) or module.partition(".")[0] in self.packages
         return found if is_of_script or issubclass(found, Enum) else None
+
+
+def _method_of(owner: Any, name: str) -> MethodType | None:
+    """Return a method that the script has defined, or None."""
+    function = getattr(type(owner), name, None)
+    is_own = type(function) is FunctionType and is_script_module(function.__module__)
+    return MethodType(function, owner) if function and is_own else None
 
 
 def _function_named(name: str) -> Any:

@@ -66,6 +66,8 @@ class ProtectedFields:
         self._classifier = Classifier()
         self._modules: list[nn.Module] = []
         self._attributes: list[Attributes] = []
+        self._unlinked: dict[str, Values] = {}  # the fields of the objects for `_link`, by name
+        self._has_unlinked = False
         self._unlimited: set[str] = set()  # fields that were restored beyond the limit of size
 
     def attach(
@@ -125,7 +127,19 @@ class ProtectedFields:
         self.set_anchor("protect")
         self.first = self.read()[0]
         self._converter.learns = False
+        self._converter.link_of, self._converter.object_named = self.of_script.link_of, self._linked
+        self._converter.made, self.of_script.after_begin = self.of_script.made, self._link
         self.of_script.attach(self._roots_in(protected, optimizers), aliases)
+
+    def _linked(self, path: str) -> Any:
+        self._has_unlinked |= (found := self.of_script.linked(path)) is None
+        return found
+
+    def _link(self) -> None:
+        """Let the protected objects refer to those of the scope again, in place of copies."""
+        unlinked, self._unlinked = self._unlinked, {}
+        for name, values in unlinked.items():
+            self._write_object(name, values, {k: load(data) for k, data in values.items() if data})
 
     def _roots_in(
         self, protected: Mapping[str, Any], optimizers: Collection[ProtectedOptimizer]
@@ -163,6 +177,7 @@ class ProtectedFields:
     def end_checkpoint(self) -> None:
         for attributes in self._attributes:
             attributes.has_committed = True
+        self.of_script.made.clear()
 
     def new_code(self) -> dict[str, Any]:
         """See `Attributes.new_code`."""
@@ -252,11 +267,12 @@ class ProtectedFields:
             with suppress(ConfigError, RuntimeError):
                 self.of_script.write({}, ())
             self.of_script = LoopScope()
+            self._converter.link_of = self.of_script.link_of
             with suppress(ConfigError):
                 self.write(self.first)
         self.of_script, self._gradients = LoopScope(), CarriedGradients({}, (), int)
         self._objects, self._converter, self._last = {}, Converter(), {}
-        self._aliases, self._attributes, self._modules = NO_ALIASES, [], []
+        self._aliases, self._attributes, self._modules, self._unlinked = NO_ALIASES, [], [], {}
 
     def fates(self) -> Iterator[tuple[str, Ruling]]:
         """Yield what a fault does to each path of the objects of this class."""
@@ -276,13 +292,16 @@ class ProtectedFields:
         values: Values = {}
         plains = {}
         self._aliases.follow_buffers()
+        self._converter.seen = seen = dict[int, tuple[str, Any]]()
         for name, fields in self._objects.items():
             if isinstance(fields, ModuleBuffers):
                 values |= {f"{name}.{field}": value for field, value in fields.encoded().items()}
             for field, value in fields.read().items():
                 key = _key_of(name, field)
                 values[key], plains[key] = b"", self._converter.to_plain(value, key)
-        plains |= {f"{loop_scope.NAME}.{k}": plain for k, plain in self.of_script.read().items()}
+        self._converter.seen = None
+        of_script = self.of_script.read(seen)
+        plains |= {f"{loop_scope.NAME}.{field}": plain for field, plain in of_script.items()}
         for key, data in dump_fields(plains).items():
             # Several records are kept, but a value that has not changed takes its memory once.
             values[key] = old if (old := self._last.get(key)) == data else data
@@ -316,19 +335,27 @@ class ProtectedFields:
                     self._unlimited.add(key)  # what a checkpoint holds must continue
             return plains
 
-        for name, fields in self._objects.items():
+        for name in self._objects:
             own, current = fields_in(values, name), fields_in(now, name)
             is_same = all(not data or data == current.get(field) for field, data in own.items())
             if is_same and current.keys() <= own.keys() and not fields_in(nodes, name):
                 continue
-            new = {field: value for field, value in fields.read().items() if own.get(field) == b""}
-            for field, plain in plains_of(name).items():
-                new[field] = self._converter.from_plain(plain, _key_of(name, field))
-            fields.write(new)
+            self._has_unlinked = False
+            self._write_object(name, own, plains_of(name))
+            self._unlinked.pop(name, None)
+            if self._has_unlinked:
+                self._unlinked[name] = own
         # The scope comes last, because a `load_state_dict()` may have changed its objects.
         own = fields_in(values, loop_scope.NAME)
         kept = [field for field, data in own.items() if not data]
         self.of_script.write(plains_of(loop_scope.NAME), kept)
+
+    def _write_object(self, name: str, values: Values, plains: dict[str, Any]) -> None:
+        fields = self._objects[name]
+        new = {field: value for field, value in fields.read().items() if values.get(field) == b""}
+        for field, plain in plains.items():
+            new[field] = self._converter.from_plain(plain, _key_of(name, field))
+        fields.write(new)
 
     def pack_large(self, large: Mapping[str, Any]) -> tuple[dict[str, Node], Tensors]:
         """Return the large fields as a snapshot has them. Their tensors are not copied."""

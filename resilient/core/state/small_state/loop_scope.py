@@ -7,7 +7,7 @@ and go into any checkpoint unchanged.
 """
 
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import islice
@@ -20,7 +20,7 @@ from resilient.core.state.encoding import pack, unpack
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
 from resilient.core.state.objects.reach import Reach, Roots, is_module_of_script
 from resilient.core.state.objects.scope import Scope
-from resilient.core.state.objects.walk import Fate, Ruling
+from resilient.core.state.objects.walk import CODE, Fate, Ruling
 
 NAME = "(script)"
 """The name of the scope among the protected objects."""
@@ -36,6 +36,8 @@ class LoopScope:
         places: of the first and of the newest loop without `job.epochs`; see loop_start.py.
         handled: the arguments of `job.mark_handled`.
         left_out: the objects that a framework or a loader looks after.
+        made: the `Converter.made` of the protected objects, which may share new objects with these.
+        after_begin: is called when the names of `link_of` have got their objects.
         depth: the number of frames that lie outside of the train function.
     """
 
@@ -44,6 +46,8 @@ class LoopScope:
         self.places: tuple[Any, ...] = ()
         self.handled: Collection[str] = ()
         self.left_out: list[object] = []
+        self.made: dict[str, Any] = {}
+        self.after_begin: Callable[[], None] = lambda: None
         self.depth = sys.maxsize
         self._roots, self._aliases = Roots(), NO_ALIASES
         self._waiting: dict[str, Any] = {}
@@ -63,7 +67,19 @@ class LoopScope:
         self.scope = None  # it may have the last references to large objects
         self.scope = Scope(NAME, self._find_roots(), self._aliases, self.handled)
         self._is_final = is_final
+        self.after_begin()
         self._write(self._waiting, ())
+
+    def link_of(self, value: Any) -> str | None:
+        """Return the path of an object whose changes the scope restores, or None."""
+        if self.scope is None or not self.scope.restores(value) or isinstance(value, CODE):
+            return None
+        return self.scope.converter.name_of(value)
+
+    def linked(self, path: str) -> Any:
+        """Return the object for a result of `link_of`, or None if there is none so far."""
+        node = self.scope and self.scope.reach.find(path)
+        return node.value if node else None
 
     def copy_fields(self) -> dict[str, Any]:
         """Return the current fields for `write`, with copies of their tensors."""
@@ -136,12 +152,12 @@ class LoopScope:
     def fates(self) -> Iterator[tuple[str, Ruling]]:
         return iter(()) if self.scope is None else self.scope.fates()
 
-    def _fields(self) -> dict[str, Any]:
-        return self._waiting | (self.scope.read() if self.scope else {})
+    def _fields(self, seen: dict[int, tuple[str, Any]] | None = None) -> dict[str, Any]:
+        return self._waiting | (self.scope.read(seen) if self.scope else {})
 
-    def read(self) -> dict[str, Any]:
-        """Return the fields as results of `Converter.to_plain`."""
-        return self._fields() | ({PLACE: self.places} if self.places else {})
+    def read(self, seen: dict[int, tuple[str, Any]] | None = None) -> dict[str, Any]:
+        """Return the fields as results of `Converter.to_plain`; see `Scope.read`."""
+        return self._fields(seen) | ({PLACE: self.places} if self.places else {})
 
     def write(self, fields: Mapping[str, Any], kept: Collection[str]) -> None:
         """Restore a result of `read`; see `Scope.write`."""
@@ -150,5 +166,5 @@ class LoopScope:
         self._write({k: v for k, v in self._waiting.items() if k in kept} | fields, kept)
 
     def _write(self, fields: dict[str, Any], kept: Collection[str]) -> None:
-        unknown = fields if self.scope is None else self.scope.write(fields, kept)
+        unknown = fields if self.scope is None else self.scope.write(fields, kept, self.made)
         self._waiting = {} if self._is_final else unknown

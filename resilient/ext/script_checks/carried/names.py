@@ -27,6 +27,8 @@ from resilient.ext.script_checks.carried.source import (
     assignments,
     name_of_call,
     text_of,
+    variable_of,
+    writes,
 )
 
 _FORMS = ("device", "dtype", "shape", "size", "numel", "ndim", "dim", "requires_grad")
@@ -39,11 +41,16 @@ _ENDS_STEP = re.compile(r"step_due|sync_gradients|zero_grad\(|opt\w*\.step\(|\.s
 def is_lost(name: str, loop: Loop, source: Source, times: Names) -> bool:
     """Judge a variable that a loop assigns, and that it may read before it does so."""
     first, given = first_values(name, loop, source), values_in(loop, name)
-    changes = (node for node in loop.body if not _holds_from_now_on(name, node, loop))
+    changes = (node for node in loop.body if not _is_set_in_each_turn(name, node, loop))
+    changing = stored(loop) | {variable_of(place) for place, _ in writes(loop)}
+    sums = (value for value in given if name in read_by(value) | stored(value))
+    follows_job = any(map(source.has_position, first)) and all(
+        _is_repeatable(value, source, changing - {name}) for value in sums
+    )
     return (
-        (bool(first) or _is_read_in_later_turn(name, loop))
-        and not any(map(source.has_position, first))
-        and any(_sets(name, node, source, stored(loop)) for node in changes)
+        (bool(first) or _is_read_in_later_turn(name, loop) or _keeps_best(name, loop, source))
+        and not follows_job
+        and any(_sets(name, node, source, changing) for node in changes)
         and not is_reset_in_each_step(name, loop, source)
         and not _ends_loops(name, given, source.function)
         and not _is_only_for_reports(name, given, source, times)
@@ -73,6 +80,27 @@ def _is_read_in_later_turn(name: str, loop: Loop) -> bool:
     simple = (node for node in others if isinstance(node, (ast.Assign, ast.AugAssign, ast.Expr)))
     reads = read_by(*(node for node in simple if " if " not in text_of(node)))
     return isinstance(first, ast.If) and name in reads - stored(*others, *first.orelse)
+
+
+def _keeps_best(name: str, loop: Loop, source: Source) -> bool:
+    """Return whether the code after a loop reads what only a new record sets, as after
+    `if loss < best: best, weights = ...`."""
+    branches = (it for it in ast.walk(loop) if isinstance(it, ast.If) and name in stored(*it.body))
+    is_record = any(
+        text_of(place) in map(text_of, ast.walk(branch.test))
+        for branch in branches
+        if isinstance(branch.test, ast.Compare)
+        for place, _ in assignments(branch)
+    )
+    nodes = (it for it in ast.walk(source.function) if isinstance(it, ast.Name))
+    return is_record and name in read_by(
+        *(it for it in nodes if it.lineno > (loop.end_lineno or 0))
+    )
+
+
+def _is_set_in_each_turn(name: str, node: ast.stmt, loop: Loop) -> bool:
+    earlier = loop.body[: loop.body.index(node)]
+    return name not in read_by(*earlier) and _holds_from_now_on(name, node, loop)
 
 
 def _holds_from_now_on(name: str, node: ast.stmt, loop: Loop) -> bool:
@@ -107,8 +135,10 @@ def _sets(name: str, node: ast.AST, source: Source, changing: Names) -> bool:
 def _is_repeatable(node: ast.AST, source: Source, changing: Names) -> bool:
     """Return whether an expression has the same value in each step. A function of the script or
     of another library may have a state, or draw random numbers."""
-    if isinstance(node, ast.Attribute) and node.attr in _FORMS:
-        return True
+    if name_of_call(node) == "len":  # that of a batch
+        return not any(type(source.value_of(it)) in (list, dict, set) for it in ast.walk(node))
+    if isinstance(node, ast.Attribute) and (node.attr in _FORMS or source.has_position(node, 0)):
+        return node.attr in _FORMS
     if isinstance(node, ast.Name):
         return node.id not in changing and not isinstance(source.value_of(node), nn.Module)
     if isinstance(node, ast.Call) and name_of_call(node) not in _FORMS:
@@ -123,7 +153,9 @@ def _is_repeatable(node: ast.AST, source: Source, changing: Names) -> bool:
 
 def is_reset_in_each_step(name: str, loop: Loop, source: Source) -> bool:
     """Return whether each step leaves a variable as it was at first, as a sum over microbatches."""
-    branches = (node for node in ast.walk(loop) if isinstance(node, ast.If))
+    branches = [node for node in ast.walk(loop) if isinstance(node, ast.If)]
+    if any(type(node) is ast.Expr and _ENDS_STEP.search(text_of(node)) for node in loop.body):
+        branches = []  # each turn makes a step, so a branch serves a slower optimizer
     blocks = [loop.body] + [
         branch.body
         for branch in branches
@@ -144,14 +176,33 @@ def is_reset_in_each_step(name: str, loop: Loop, source: Source) -> bool:
 
 
 def _ends_loops(name: str, given: list[ast.expr], function: ast.FunctionDef) -> bool:
-    """Return whether a variable is a flag such as `done = True` before a `break`."""
-    return {text_of(value) for value in given} == {"True"} and any(
-        text_of(node.test) == f"not {name}"
-        if isinstance(node, ast.While)
-        else text_of(node.test) == name and isinstance(node.body[-1], (ast.Break, ast.Return))
-        for node in ast.walk(function)
-        if isinstance(node, (ast.If, ast.While))
-    )
+    """Return whether a variable is a flag such as `done = True`, after which the loop that sets it
+    makes no further turn."""
+
+    def tests(node: ast.AST) -> bool:
+        if isinstance(node, ast.While):
+            return text_of(node.test) == f"not {name}"
+        return isinstance(node, ast.If) and text_of(node.test) == name and _leaves(node.body)
+
+    def is_last(block: list[ast.stmt], ends: bool) -> bool:
+        for index, node in enumerate(block):
+            is_ended = ends or _leaves(block) or any(map(tests, block[index + 1 :]))
+            if name not in stored(node):
+                continue
+            is_loop = isinstance(node, (ast.For, ast.While))
+            inner = [getattr(node, part) for part in ("body", "orelse") if hasattr(node, part)]
+            if not all(is_last(it, tests(node) if is_loop else is_ended) for it in inner):
+                return False
+            if not inner and not is_ended and any(it in given for _, it in assignments(node)):
+                return False
+        return True
+
+    is_flag = {text_of(value) for value in given} == {"True"}
+    return is_flag and any(map(tests, ast.walk(function))) and is_last(function.body, False)
+
+
+def _leaves(block: list[ast.stmt]) -> bool:
+    return bool(block) and isinstance(block[-1], (ast.Break, ast.Return))
 
 
 def _is_only_for_reports(name: str, given: list[ast.expr], source: Source, times: Names) -> bool:

@@ -176,6 +176,7 @@ CHANGES = {  # the first value, a change that is made in each step, and how to r
     ".data": (lambda: torch.zeros(3), lambda v: v.data.add_(1), repr),
     "large": (lambda: [*torch.zeros(2, 1 << 18)], lambda v: torch._foreach_add_(v, 1), repr),
     "expanded": (lambda: torch.zeros(1).expand(4), lambda v: v[0].add_(1), repr),
+    "records": (lambda: numpy.zeros(2, "i4, f8"), lambda v: v["f0"].__iadd__(1), repr),
     "python": (lambda: random.Random(0), random.Random.random, random.Random.random),
     "numpy": (lambda: numpy.random.default_rng(0), lambda v: v.random(), lambda v: v.random()),
     "torch": (torch.Generator, draw, draw),
@@ -329,6 +330,53 @@ def test_a_reference_to_a_part_of_the_model_is_restored():
     old.local.it["current"] = old.layers[1]
     new = Call(set_up, old)
     assert new.local.it["current"] is new.layers[1]
+
+
+def test_a_protected_object_shares_its_parts_with_the_others():
+    def set_up(call):
+        call.local.meters, call.local.history = [Meter(), Meter()], []
+        return {"stats": resilient.State(meter=None, episode=None)}
+
+    old = Call(set_up)
+    old.stats.meter, old.stats.episode = old.local.meters[1], [1]
+    old.local.history.append(old.stats.episode)
+    new = Call(set_up, Call(set_up, old))
+    assert new.stats.meter is new.local.meters[1]
+    assert new.stats.episode is new.local.history[0]
+
+
+class Phases:
+    def __init__(self) -> None:
+        self.step, self.loss, self.history = self.warm_up, nn.MSELoss(), []
+
+    def warm_up(self): ...
+
+    def train(self): ...
+
+
+def test_a_switch_to_another_method_is_restored():
+    old = Call(holding(Phases))
+    old.local.it.step = old.local.it.train
+    new = Call(holding(Phases), old).local.it
+    assert new.step == new.train
+
+
+SWITCHES = {
+    "loss": lambda it, call: setattr(it, "loss", nn.L1Loss()),
+    "step": lambda it, call: setattr(it, "step", functools.partial(print)),
+    "rates": lambda it, call: setattr(
+        it, "rates", torch.optim.lr_scheduler.StepLR(call.optimizer, 1)
+    ),
+    "history": lambda it, call: it.history.append(torch.ones(2).topk(1)),
+}
+
+
+@pytest.mark.parametrize("name", SWITCHES)
+def test_a_lasting_change_that_cannot_be_copied_is_refused(name):
+    call = Call(holding(Phases))
+    SWITCHES[name](call.local.it, call)
+    with pytest.raises(ConfigError, match=rf'mark_handled\("it.{name}"\)'):
+        call.keys()
 
 
 def test_handled_objects_and_the_flag_of_a_signal_handler_are_left_alone():

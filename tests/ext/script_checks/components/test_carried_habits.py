@@ -317,6 +317,37 @@ def only_reports_after_the_commit(job, model):
 # ---------------------------------------------------------------- harmful habits
 
 
+@expect("aux best_weights first_loss plateau_at should_stop tokens total")
+def values_that_only_seem_to_be_set_again(job, model):
+    losses, records, optimizer = [], {"best": 9.0}, torch.optim.SGD(model.parameters())
+    loader = job.loader()
+    aux, first_loss, plateau_at, should_stop, total = 0.0, None, None, False, 0.0
+    tokens = job.step * 8
+    for epoch in job.epochs(3):
+        for x in loader:
+            losses.append(model(x).sum().item() + aux)
+            optimizer.step()
+            if first_loss is None:
+                first_loss = losses[-1]
+            if plateau_at is None and losses[-1] > first_loss:
+                plateau_at = job.step
+            if job.step == 8:
+                should_stop = True
+            tokens += int((x > 3).sum())
+            total += losses[-1]
+            if job.step % 4 == 3:
+                optimizer.zero_grad()
+                losses.append(total + tokens)
+                total = 0.0
+        if epoch >= 0:
+            aux = 0.5
+        if losses[-1] < records["best"]:
+            records["best"], best_weights = losses[-1], copy.deepcopy(model.state_dict())
+        if should_stop:
+            break
+    model.load_state_dict(best_weights)
+
+
 class Patience:
     def __init__(self):
         self.best, self.num_bad = 1.0, 0
