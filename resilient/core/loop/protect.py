@@ -67,7 +67,7 @@ def protect(
     call.loaders.check_resize()
     _check_mesh_shrinks(call)
     if call.initial_globals is not None:
-        call.initial_globals.end_set_up(restored_ids(objects))
+        call.initial_globals.end_set_up(restored_ids(objects), call.handled_names)
     _check_shards_keep_size(call, objects)
     for extension in extensions:
         extension.check_objects(objects)

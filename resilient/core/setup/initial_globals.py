@@ -10,9 +10,9 @@ The rule has two exceptions:
 
 * **What an import changes stays,** because Python imports a module only once in a process. So the
   changes of an import in the train function become a part of the first values.
-* **A variable's container that the preamble and the setup have left empty stays as it is.** The
-  script may have asked for this with `job.mark_handled`. Otherwise a checkpoint restores what the
-  loop puts into it. It is called a *collector*.
+* **A variable's container that the preamble and the setup have left empty stays as it is,** because
+  a checkpoint restores what the loop puts into it. So does one that only the preamble has left
+  empty, if the script names it in `job.mark_handled`. It is called a *collector*.
 
 `job.build` leaves out a factory in the second call. So it repeats the `Effects` of this factory.
 """
@@ -141,11 +141,12 @@ class InitialGlobals:
             self._watch_imports()
             yield
 
-    def end_set_up(self, restored: Collection[int]) -> None:
+    def end_set_up(self, restored: Collection[int], handled: Collection[str] = ()) -> None:
         """Stop watching what `job.protect` restores, and what the loop changes by mere use.
 
         Args:
             restored: a result of `restored_ids`.
+            handled: the arguments of `job.mark_handled`.
         """
         self._restore_handlers()
         for key in self._script.by_id.keys() & restored:
@@ -155,7 +156,8 @@ class InitialGlobals:
             for holder in holders:
                 holder.is_collector = False
         for holder in self._script:  # each call would add its part once more
-            holder.is_collector = holder.is_collector and not holder.changes(holder.first)
+            if holder.is_collector and holder.path not in handled:
+                holder.is_collector = not holder.changes(holder.first)
         self._script.end_set_up()
         self._stuck = self._stuck or self._script.changed_in_set_up
 

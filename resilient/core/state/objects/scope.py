@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from functools import partial
 from itertools import islice
-from types import SimpleNamespace
+from types import CellType, SimpleNamespace
 from typing import Any
 
 import numpy
@@ -119,6 +119,7 @@ class Scope:
         nodes = reach.nodes.values()
         for node in nodes:
             self._allow(node)
+        self._cells = [node.path for node in nodes if type(node.value) is CellType]
         self._first_variables = {
             one: _variables_of(one) for one in nodes if one.variables is not None
         }
@@ -205,6 +206,7 @@ class Scope:
         self._find_changes(in_arrays=in_arrays)
         found = (self.reach.find(path) for name in self._handled for path in _paths_for(name))
         handled = [*self._handled, *(shown(node.path) for node in found if node)]
+        handled += (shown(path) for path in self._cells if path.rpartition(".")[2] in self._handled)
 
         def counts(field: str) -> bool:
             return field not in self._dropped and not is_within(shown(field), handled)

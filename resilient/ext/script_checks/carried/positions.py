@@ -45,7 +45,9 @@ def beside_batches(
                     start = f"{done}, " if count[1] == "range" else f"{done} + "
                     arguments[index] = f"{count[1]}({start}{count[2] or 0})"
                     code = f"zip({', '.join(arguments[: len(call.args)])})"
-                    if not source.has_position(items):
+                    # The caller may have given the start of a count.
+                    is_given = count[1] != "range" and read_by(items) & stored(source.function.args)
+                    if not (is_given or source.has_position(items)):
                         yield Carried(name, place, refusal.BATCH_POSITION, code)
                 elif name_of_call(items) not in _COUNTS:
                     yield from _if_read_again(items, source, place, reads_loader)

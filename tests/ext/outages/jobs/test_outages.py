@@ -84,7 +84,7 @@ def line_of_plain_torch(num_ranks: int = 2) -> str:
 @pytest.mark.parametrize(
     "faults",
     [
-        ["sample 11", "sample 9"],  # a recovery loads the newest batch again
+        ["sample 11", "sample 11"],
         slow(["sample 11", "set-up", "set-up", "sample 11"]),
         slow(["kill", "preamble", "preamble", "preamble"]),
     ],
