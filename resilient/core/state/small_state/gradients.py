@@ -82,8 +82,9 @@ class CarriedGradients(Fields):
         self._lost = [
             path for path in self._lost if path in self._open or self._num_checkpoints < 3
         ]
-        idle = [one for one in self._optimizers if self._updates.get(id(one)) != step]
-        idle = idle if len(idle) < len(self._optimizers) else []  # else the step was skipped
+        # A wrapper has the parameters of its inner optimizer, and only one of them may run hooks.
+        updated = _ids_in([one for one in self._optimizers if self._updates.get(id(one)) == step])
+        idle = [one for one in self._optimizers if updated and updated.isdisjoint(_ids_in([one]))]
         waiting = self._with_gradients(idle, with_modules=False) if idle else {}
         is_small = sum(local_tensor(param).nbytes for param in waiting.values()) <= MAX_SMALL_BYTES
         self._saved = waiting if is_small else {}
