@@ -292,6 +292,9 @@ def a_bad_node_is_found_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -
         return machines_policy._readmit(holders, "it has a copy") or right(state, *rest)
 
     wrap(patch, recovery, "_without_resume_point", without_resume_point)
+    # Either of these fixes would find the node a second time.
+    a_job_that_begins_again_has_a_stale_mount(patch)
+    a_job_that_begins_again_has_a_broken_link(patch)
 
 
 @story(Outcome.DONE)

@@ -245,7 +245,7 @@ def train(job: resilient.Job) -> None:
     if ORDER.has("pipeline"):
         training.pipeline = job.pipeline(Schedule1F1B, training.stage, mse_loss, loader)
     names = "model", "optimizer", "scheduler", "scaler", "average", "sums"
-    job.mark_handled("index", "training")
+    job.mark_handled("index", "training", "reach")
     job.protect(loader=loader, **{name: getattr(training, name) for name in names})
     first_step, is_last = job.step, faults.num_before(job, OUT / "faults") == ORDER.num_faults
     training.first_step, end_step = first_step, first_step + 5 if is_last else None
