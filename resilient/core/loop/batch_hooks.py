@@ -32,7 +32,7 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import BadBatch, Rereading
 from resilient.core.state.gather import maxima, reduce_words
-from resilient.core.state.objects.scope import is_within
+from resilient.core.state.objects.paths import is_within
 from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError, Interrupted
 

@@ -33,6 +33,7 @@ from resilient.core.imports import is_of_framework, is_script_module
 from resilient.core.state.objects.attributes import MODELS, as_dict, is_class_of_script
 from resilient.core.state.objects.bytecode import names_in, rebound_by
 from resilient.core.state.objects.marks import is_array, is_file_or_constant, size_of
+from resilient.core.state.objects.paths import MAIN
 from resilient.core.state.objects.walk import (
     ATOMS,
     CODE,
@@ -69,8 +70,6 @@ from resilient.core.torch_private.tensors import (
 MAX_NODES = 30_000
 """The walk from the variables ends after so many objects, and so does that from the protected
 objects. It goes by levels, so it leaves out the deepest ones."""
-
-MAIN = "__main__"
 
 _OWN = ("resilient", "resilient_run")
 _CLOSED = (*FRAMEWORKS, *MODELS, "torch._dynamo", "torch.nn.parallel")

@@ -26,6 +26,7 @@ from resilient.core.state.objects import pruning
 from resilient.core.state.objects.modules import ProtectedModule, Slot
 from resilient.core.state.objects.optimizer_attributes import driven_by
 from resilient.core.state.objects.optimizers import ProtectedOptimizer, with_driven
+from resilient.core.state.objects.paths import is_within
 from resilient.core.state.objects.protectable import (
     Protectable,
     Replicated,
@@ -514,8 +515,8 @@ class ProtectedObjects:
             k: param for k, param in first.parameters.items() if self.has_own_name(k)
         }
         first.buffers, weights = {}, part.snapshot().parameters
-        added = as_part(first, part.manifest).select(lambda key: _is_within(key, new))
-        part = part.select(lambda key: key in weights or not _is_within(key, gone))
+        added = as_part(first, part.manifest).select(lambda key: is_within(key, new))
+        part = part.select(lambda key: key in weights or not is_within(key, gone))
         changes = [f"{name} is new" for name in sorted(new)]
         changes += [f"{name} is not protected any more" for name in sorted(gone)]
         return part.together_with(added), changes
@@ -688,8 +689,3 @@ class ProtectedObjects:
         if is_late and (slot := self._modules[name].find_buffer(path)):
             self._buffers[key] = slot
         return self._buffers.get(key)
-
-
-def _is_within(key: str, names: Iterable[str]) -> bool:
-    """Return whether a key is one of these names, or a path that begins with one."""
-    return any(f"{key}.".startswith(f"{name}.") for name in names)

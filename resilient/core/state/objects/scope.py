@@ -17,15 +17,13 @@ copied.
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from copy import copy
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from types import CellType, SimpleNamespace
 from typing import Any
 
 import numpy
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -34,6 +32,19 @@ from torch.utils.data import DataLoader
 from resilient.core.state.encoding import pack
 from resilient.core.state.objects.aliases import Aliases
 from resilient.core.state.objects.attributes import is_class_of_script
+from resilient.core.state.objects.contents import (
+    DELETED,
+    Items,
+    content_of,
+    copies_of_small,
+    dict_of,
+    first_items_of,
+    group_of,
+    has_other_items,
+    set_variable,
+    variables_in,
+    write_content,
+)
 from resilient.core.state.objects.marks import (
     MAX_BYTES,
     MAX_ITEMS,
@@ -42,18 +53,16 @@ from resilient.core.state.objects.marks import (
     fingerprints,
     is_array,
     is_same,
-    without_repeats,
 )
+from resilient.core.state.objects.paths import ARRAYS, HANDLES, ITEMS, MAIN, is_within, shown
 from resilient.core.state.objects.plain import MAX_SMALL_BYTES
-from resilient.core.state.objects.reach import MAIN, Node, Reach, Roots, serves_process
+from resilient.core.state.objects.reach import Node, Reach, Roots, serves_process
 from resilient.core.state.objects.values import (
     Converter,
     charged_size,
     is_generator,
     is_large_result,
     is_plain_object,
-    read_generator,
-    write_generator,
 )
 from resilient.core.state.objects.walk import (
     ATOMS,
@@ -64,11 +73,9 @@ from resilient.core.state.objects.walk import (
     Fate,
     Ruling,
     elements_of,
-    has_slots,
     is_constant,
     is_of_platform,
     length_of,
-    variables_of,
     walk,
 )
 from resilient.core.torch_private.tensors import is_dtensor
@@ -81,19 +88,11 @@ MAX_ARRAYS, MAX_ELEMENTS = 4096, 1 << 19
 """The arrays, and the elements of long containers, that it compares. Those with the shortest paths
 come first. Of a further container, it compares only the length."""
 
-MAX_FIRST_BYTES = 16 << 20
-"""The size of the small arrays whose first content is kept, so that a change can be undone."""
-
 MIN_RELEASED_BYTES = 1 << 20
 """From this size on, a scope does not keep an object alive that the script has dropped."""
 
-# The last part of a field that is no variable.
-_ITEMS, _ARRAYS, _HANDLES = "[]", "(arrays)", "(handles)"
 _OF_PYTHON = OrderedDict, defaultdict, Counter, SimpleNamespace, Tensor, numpy.ndarray
-_DELETED = "<resilient.deleted>"
 _UNKNOWN: Any = object()  # stands for a first value that was not kept
-
-type _Items = dict[Any, Any] | list[Any] | Mark
 
 
 class Scope:
@@ -121,24 +120,24 @@ class Scope:
             self._allow(node)
         self._cells = [node.path for node in nodes if type(node.value) is CellType]
         self._first_variables = {
-            one: _variables_of(one) for one in nodes if one.variables is not None
+            one: variables_in(one) for one in nodes if one.variables is not None
         }
         holders = (one for one in nodes if one.has_content and not is_array(one.value))
-        self._first_items: dict[Node, _Items] = {}
+        self._first_items: dict[Node, Items] = {}
         self._lengths: dict[Node, int] = {}
         num_left = MAX_ELEMENTS
         for node in holders:
             length = length_of(node.value)
             num_left -= min(length, MAX_ITEMS) * (length > NUM_SAMPLED)
             if num_left >= 0 or length <= NUM_SAMPLED:
-                self._first_items[node] = _first_items_of(node.value)
+                self._first_items[node] = first_items_of(node.value)
             else:
                 self._lengths[node] = length
         arrays = (node for node in nodes if node.has_content and is_array(node.value))
         self._arrays = list(islice(arrays, MAX_ARRAYS))
         self._max_bytes = _equal_share([node.num_bytes for node in self._arrays], MAX_READ_BYTES)
         self._fingerprints = dict(zip(self._arrays, self._read_arrays(), strict=True))
-        self._first_arrays = dict(_copies_of_small(self._arrays))
+        self._first_arrays = dict(copies_of_small(self._arrays))
         of_frames = (reach.nodes.get(id(value)) for _, value in roots.variables)
         self._large_roots = {id(node.value) for node in of_frames if node and _is_large(node)}
         self._names: dict[Node, dict[str, None]] = {}  # the variables that have changed
@@ -183,14 +182,14 @@ class Scope:
                 self._contents[node] = None
         if has_changed := self._unchanged.has_changed():
             for node, first in self._first_items.items():
-                if node not in self._contents and _has_other_items(node.value, first):
+                if node not in self._contents and has_other_items(node.value, first):
                     self._contents[node], self._may_release = None, True
         for node in list(self._first_variables if has_changed else self._names):
-            first, now = self._first_variables[node], _variables_of(node)
+            first, now = self._first_variables[node], variables_in(node)
             if not (are_same([*first], [*now]) and are_same([*first.values()], [*now.values()])):
                 names = self._names.setdefault(node, {})
                 for name in (*now, *first):
-                    values = first.get(name, _DELETED), now.get(name, _DELETED)
+                    values = first.get(name, DELETED), now.get(name, DELETED)
                     if name not in names and not is_same(*values) and _is_watched(node, name):
                         names[name], self._may_release = None, True
         if has_changed:
@@ -212,12 +211,12 @@ class Scope:
             return field not in self._dropped and not is_within(shown(field), handled)
 
         for node, names in self._names.items():
-            now = _variables_of(node)
+            now = variables_in(node)
             for name in names:
                 if counts(field := f"{node.path}.{name}"):
-                    yield field, node, now.get(name, _DELETED)
+                    yield field, node, now.get(name, DELETED)
         for node in self._contents:
-            if counts(field := f"{node.path}.{_ITEMS}"):
+            if counts(field := f"{node.path}.{ITEMS}"):
                 yield field, node, node.value if is_array(node.value) else self._items_of(node)
 
     def _items_of(self, node: Node) -> Any:
@@ -225,7 +224,7 @@ class Scope:
         others may be options that a later start sets otherwise."""
         if not isinstance(node.value, dict):
             return list(elements_of(node.value))
-        now, first = _dict_of(node.value), self._first_items.get(node)
+        now, first = dict_of(node.value), self._first_items.get(node)
         if not isinstance(first, dict):
             return {"keys": [*self._aliases.name_keys(now)], "values": [*now.values()]}
         changed = {k: v for k, v in now.items() if not is_same(first.get(k, _UNKNOWN), v)}
@@ -241,18 +240,18 @@ class Scope:
         would else end each later start at once."""
         before = {field for field, *_ in self._changes(in_arrays=False)}
         dicts = {
-            node: _dict_of(node.value) for node in self._contents if isinstance(node.value, dict)
+            node: dict_of(node.value) for node in self._contents if isinstance(node.value, dict)
         }
         try:
             yield
         finally:
             for field, node, _ in self._changes(in_arrays=False):
-                first = self._first_items.get(node) if field.endswith(_ITEMS) else None
+                first = self._first_items.get(node) if field.endswith(ITEMS) else None
                 if not isinstance(first, dict):
                     self._dropped.update({field} - before)
                     continue
                 old = dicts.get(node, first)
-                for key, value in _dict_of(node.value).items():
+                for key, value in dict_of(node.value).items():
                     if is_same(first.get(key, _UNKNOWN), old.get(key, _UNKNOWN)):
                         first[key] = value
 
@@ -281,12 +280,12 @@ class Scope:
             if node.is_sample:
                 self._refuse_sample(field, node)
             elif value is node.value and is_array(value):
-                group = fields.setdefault(f"{_group_of(node).path}.{_ARRAYS}", {})
-                group[node.path] = _content_of(node)
+                group = fields.setdefault(f"{group_of(node).path}.{ARRAYS}", {})
+                group[node.path] = content_of(node)
             elif (plain := self._convert(field, node, value)) is not _UNKNOWN:
                 fields[field], owners[field] = plain, node
             elif node.variables is node.value and serves_process(value):
-                fields.setdefault(f"{node.path}.{_HANDLES}", []).append(field.rpartition(".")[2])
+                fields.setdefault(f"{node.path}.{HANDLES}", []).append(field.rpartition(".")[2])
         self.converter.seen = None
         # Half of an object of a library would not fit to its other half.
         broken = {field.rpartition(".")[0] for field in self._left_out}
@@ -305,7 +304,7 @@ class Scope:
         except ConfigError as error:
             self._check_may_lose(field, node, value, error)
             self._left_out[field] = "a new process could not create its value"
-            is_dict = field.endswith(_ITEMS) and isinstance(node.value, dict)
+            is_dict = field.endswith(ITEMS) and isinstance(node.value, dict)
             if not is_dict or node.is_of_library:
                 return _UNKNOWN
             plain = self._copyable(self._without_left_out(field, node, value), field)
@@ -369,7 +368,7 @@ class Scope:
         others = [it for _, it, ruling in parts if ruling.fate not in known and not _is_own(it)]
         if any(serves_process(part) or isinstance(part, DataLoader) for part in others):
             return
-        is_list = field.endswith(_ITEMS) and not isinstance(node.value, dict)
+        is_list = field.endswith(ITEMS) and not isinstance(node.value, dict)
         has_data = is_list and not all(map(callable, others))
         if not others or has_data or self._replaces_for_good(field, node, value):
             cause = shown(str(error).removeprefix(f"{self._name}."))
@@ -433,16 +432,16 @@ class Scope:
                 value = self.converter.from_plain(plain, f"{self._name}.{field}")
             except ConfigError:  # it refers to such an object
                 continue
-            if name == _ARRAYS:
+            if name == ARRAYS:
                 self._write_arrays(value, now.get(field, ()))
-            elif name == _ITEMS and node.has_content and not is_array(node.value):
+            elif name == ITEMS and node.has_content and not is_array(node.value):
                 self._write_items(node, value)
                 self._contents[node] = None
-            elif node in self._first_variables and name not in (_ITEMS, _HANDLES):
+            elif node in self._first_variables and name not in (ITEMS, HANDLES):
                 # Such a flag may say that a file is open. The script must open it again.
-                handles = fields.get(f"{path}.{_HANDLES}", ()) if value is True else ()
-                if all(serves_process(_variables_of(node).get(other)) for other in handles):
-                    _set_variable(node, name, value)
+                handles = fields.get(f"{path}.{HANDLES}", ()) if value is True else ()
+                if all(serves_process(variables_in(node).get(other)) for other in handles):
+                    set_variable(node, name, value)
                     self._names.setdefault(node, {})[name] = None
         self._arrays = [node for node in self._arrays if node not in self._contents]
         self._may_release, self.converter.made = True, None
@@ -451,33 +450,33 @@ class Scope:
     def _reset(self, field: str, plain: Any) -> None:
         """Give a field its first value, as far as this is known."""
         path, _, name = field.rpartition(".")
-        if name == _ARRAYS:
+        if name == ARRAYS:
             self._write_arrays({}, plain)
         elif (node := self.reach.find(path)) is None:
             return
-        elif name == _ITEMS:
+        elif name == ITEMS:
             if isinstance(first := self._first_items.get(node), list):
                 self._write_items(node, first)
             elif isinstance(first, dict):
                 self._write_items(node, {"keys": [], "values": [], "gone": []})
-        elif name != _HANDLES and self._first_variables[node].get(name) is not _UNKNOWN:
-            _set_variable(node, name, self._first_variables[node].get(name, _DELETED))
+        elif name != HANDLES and self._first_variables[node].get(name) is not _UNKNOWN:
+            set_variable(node, name, self._first_variables[node].get(name, DELETED))
 
     def _write_arrays(self, contents: Mapping[str, Any], changed: Iterable[str]) -> None:
         for path in (*changed, *contents):
             if (node := self.reach.find(path)) is not None and node in self._fingerprints:
                 content = contents[path] if path in contents else self._first_arrays.get(node)
                 if content is not None:
-                    _write_content(node.value, content)
+                    write_content(node.value, content)
                     self._contents[node] = None
 
     def _write_items(self, node: Node, items: Any) -> None:
         container, first = node.value, self._first_items.get(node)
         if isinstance(container, dict) and isinstance(items, dict):
-            find, now = self._aliases.find, _dict_of(container)
+            find, now = self._aliases.find, dict_of(container)
             new = dict(first) if isinstance(first, dict) and "gone" in items else {}
-            if f"{node.path}.{_ITEMS}" in self._left_out:
-                kept = self._without_left_out(f"{node.path}.{_ITEMS}", node, self._items_of(node))
+            if f"{node.path}.{ITEMS}" in self._left_out:
+                kept = self._without_left_out(f"{node.path}.{ITEMS}", node, self._items_of(node))
                 new |= {k: now[k] for k in now.keys() - map(find, kept["keys"])}
             for key in items.get("gone", ()):
                 new.pop(find(key), None)
@@ -525,18 +524,6 @@ class Scope:
         self._mark_unchanged()
 
 
-def shown(path: str) -> str:
-    """Return a path or a field as the script would write it, and as `job.mark_handled` takes it."""
-    for part in (_ITEMS, _ARRAYS, _HANDLES, "cell_contents"):
-        path = path.replace(f".{part}", "")
-    return path.removeprefix(f"{MAIN}.").replace("/", ".")
-
-
-def is_within(path: str, names: Iterable[str]) -> bool:
-    """Return whether one of these names is this path, or that of an object which contains it."""
-    return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
-
-
 def _path_of(reach: Reach, aliases: Aliases, value: Any) -> str | None:
     node = reach.nodes.get(id(value))
     if node is None and isinstance(value, nn.Module):
@@ -570,55 +557,11 @@ def _is_own(value: Any) -> bool:
     return not is_constant(value) and is_plain_object(value) and is_class_of_script(kind)
 
 
-def _variables_of(node: Node) -> dict[str, Any]:
-    holder = node.variables
-    return dict(holder) if type(holder) is dict else variables_of(holder)
-
-
 def _is_watched(node: Node, name: object) -> bool:
     """Return whether a variable is state. Python adds some to modules and classes."""
     if not isinstance(name, str) or "." in name or name in node.ignored:
         return False
     return not (name.startswith("__") and type(node.variables) is dict)
-
-
-def _set_variable(node: Node, name: str, value: Any) -> None:
-    """Assign or delete a variable, without any code of its object."""
-    holder, is_deleted = node.variables, type(value) is str and value == _DELETED
-    is_class = isinstance(node.value, type)
-    if is_class or (type(holder) is not dict and has_slots(type(holder))):
-        base: Any = type if is_class else object
-        with suppress(AttributeError, ValueError):  # it is deleted already
-            if is_deleted:
-                base.__delattr__(node.value, name)
-            else:
-                base.__setattr__(node.value, name, value)
-        return
-    table = holder if type(holder) is dict else object.__getattribute__(holder, "__dict__")
-    if is_deleted:
-        dict.pop(table, name, None)
-    else:
-        dict.__setitem__(table, name, value)
-
-
-def _dict_of(mapping: Any) -> dict[Any, Any]:
-    return dict((OrderedDict if isinstance(mapping, OrderedDict) else dict).items(mapping))
-
-
-def _first_items_of(container: Any) -> _Items:
-    """Return a shallow copy of a container, or a mark if it is too long for this."""
-    if length_of(container) > MAX_ITEMS:
-        return Mark.of_holders([container])
-    return _dict_of(container) if isinstance(container, dict) else list(elements_of(container))
-
-
-def _has_other_items(container: Any, first: _Items) -> bool:
-    if isinstance(first, Mark):
-        return first.has_changed()
-    if isinstance(first, list):
-        return not are_same(first, elements_of(container))
-    now = _dict_of(container)
-    return not are_same([*first, *first.values()], [*now, *now.values()])
 
 
 def _equal_share(sizes: list[int], total: int) -> int:
@@ -628,57 +571,3 @@ def _equal_share(sizes: list[int], total: int) -> int:
             return min(max(share, 1 << 14), MAX_BYTES)
         total -= size
     return MAX_BYTES
-
-
-def _group_of(node: Node) -> Node:
-    """Return the outermost container or module around an array. Many small tensors must count as
-    one large value, which does not go into the record of the rank."""
-    while not is_generator(node.value) and (holder := node.holder) is not None:
-        if holder.variables is holder.value and not isinstance(holder.value, nn.Module):
-            break
-        node = holder
-    return node
-
-
-def _content_of(node: Node) -> Any:
-    """Return the content of an array, a tensor or a generator, by reference."""
-    if is_dtensor(array := node.value):
-        name = shown(_group_of(node).path)
-        raise ConfigError(f'the loop changes the DTensors of "{name}": pass it to job.protect()')
-    if isinstance(array, numpy.ndarray) and array.dtype.fields and not array.dtype.hasobject:
-        return array.tobytes()
-    if isinstance(array, (Tensor, numpy.ndarray)):
-        return without_repeats(array.detach() if isinstance(array, Tensor) else array)
-    return bytes(array) if isinstance(array, bytearray) else read_generator(array)[1]
-
-
-def _copies_of_small(nodes: Iterable[Node]) -> Iterator[tuple[Node, Any]]:
-    num_bytes = 0
-    for node in nodes:
-        is_small = node.num_bytes <= min(MAX_SMALL_BYTES, MAX_FIRST_BYTES - num_bytes)
-        if is_small and not isinstance(node.value, nn.Parameter) and not is_dtensor(node.value):
-            num_bytes += node.num_bytes
-            with suppress(NotImplementedError):  # `random.SystemRandom` has no state
-                content = _content_of(node)
-                yield node, content.clone() if isinstance(content, Tensor) else copy(content)
-
-
-def _write_content(array: Any, content: Any) -> None:
-    """Write a result of `_content_of` into the object, unless the setup has made another kind."""
-    if isinstance(array, Tensor) and isinstance(content, Tensor):
-        with torch.inference_mode(array.is_inference()):
-            target = without_repeats(array.detach())
-            if (target.shape, target.dtype) == (content.shape, content.dtype):
-                target.copy_(content)
-            else:
-                array.data = content.to(array.device, copy=True)
-    elif isinstance(array, numpy.ndarray) and isinstance(content, numpy.ndarray):
-        if (view := without_repeats(array)).shape == content.shape and view.flags.writeable:
-            view[...] = content
-    elif isinstance(array, numpy.ndarray) and isinstance(content, bytes):
-        if len(content) == array.nbytes:
-            array[...] = numpy.frombuffer(content, array.dtype).reshape(array.shape)
-    elif isinstance(array, bytearray):
-        array[:] = content
-    elif not isinstance(array, (Tensor, numpy.ndarray)):
-        write_generator(array, content)

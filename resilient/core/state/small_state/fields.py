@@ -26,9 +26,9 @@ from resilient.core.state.objects.attributes import (
     watch_hooks,
 )
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
+from resilient.core.state.objects.paths import shown
 from resilient.core.state.objects.plain import Fields, StateDict, has_state_dict
 from resilient.core.state.objects.reach import MAX_NODES, Roots, hooks_in, tables_of_hooks
-from resilient.core.state.objects.scope import shown
 from resilient.core.state.objects.shard import Shard, shards_in
 from resilient.core.state.objects.values import Converter, is_generator, load, why_too_large
 from resilient.core.state.objects.walk import CODE, Classifier, Fate, Ruling, is_of_runtime, walk

@@ -21,8 +21,8 @@ from torch.optim import Optimizer
 
 from resilient.core.patches import around, patch
 from resilient.core.state.encoding import contents_of
+from resilient.core.state.objects.paths import is_within
 from resilient.core.state.objects.plain import MAX_SMALL_BYTES, Fields
-from resilient.core.state.objects.scope import is_within
 from resilient.core.state.objects.shard import shards_in
 from resilient.core.torch_private.tensors import local_tensor, parameters_in
 from resilient.core.torch_private.waits import never_compile

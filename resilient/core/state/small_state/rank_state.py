@@ -25,7 +25,7 @@ from resilient.core.protocol.model import LostRecords, StateCopy
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.state.encoding import Node, encode
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
-from resilient.core.state.objects.scope import is_within
+from resilient.core.state.objects.paths import is_within
 from resilient.core.state.objects.values import dump, load
 from resilient.core.state.owners import object_of
 from resilient.core.state.small_state.buffers import PREFIX, old_values_in

@@ -13,8 +13,8 @@ from resilient.core import on_demand
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.ranks import describe, from_spans
 from resilient.core.state.manifest import Placement
+from resilient.core.state.objects.paths import is_within
 from resilient.core.state.objects.registry import ProtectedObjects
-from resilient.core.state.objects.scope import is_within
 from resilient.core.state.objects.shard import wrongly_derived
 from resilient.core.state.owners import Owners, find_owners
 from resilient.core.state.parts import Part

@@ -28,6 +28,7 @@ from torch.optim import Optimizer
 from resilient.core.checks.liveness import Names, forget_results, loops_around
 from resilient.core.imports import may_be_edited
 from resilient.core.protocol.startup import read_settings
+from resilient.core.state.objects.paths import is_within
 from resilient.core.state.objects.walk import ATOMS
 from resilient.core.state.small_state.fields import ProtectedFields
 from resilient.ext.script_checks.carried import positions, refusal
@@ -141,7 +142,7 @@ class CarriedVariables:
                 is_object = type(value) not in ATOMS and row.text in refusal.OF_OBJECTS
                 # The code before the batches may have put it into an object that is restored.
                 is_held = row.text == refusal.CHANGED and self._objects.fields.is_anchored(value)
-                if not (is_held or self._is_handled(row.name)):
+                if not (is_held or is_within(row.name, self._handled)):
                     found.append(row._replace(name=known[id(value)]) if is_object else row)
 
         # A recovery repeats what the script does before its first request for a batch.
@@ -153,11 +154,10 @@ class CarriedVariables:
             elif self._objects.differ(mark, self._marks.get(id(value), [])):
                 found.append(self._with_cure(row, value))
         forget_results()  # they would keep the trees alive
-        by_name = {row.name: row for row in reversed(found) if not self._is_handled(row.name)}
+        by_name = {
+            row.name: row for row in reversed(found) if not is_within(row.name, self._handled)
+        }
         return list(by_name.values())[::-1]
-
-    def _is_handled(self, name: str) -> bool:
-        return any(f"{name}.".startswith(f"{handled}.") for handled in self._handled)
 
     def _changed(
         self, site: Site, source: Source, frame: FrameType, turn: list[Any], cells: Names

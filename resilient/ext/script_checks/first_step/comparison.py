@@ -41,7 +41,7 @@ from resilient.core.protocol.storage import MayPersist
 from resilient.core.state.encoding import encode
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.gather import gather
-from resilient.core.state.objects.scope import is_within
+from resilient.core.state.objects.paths import is_within
 from resilient.core.state.verdict import Verdict
 from resilient.errors import ConfigError
 from resilient.ext.nan.skips import SkippedSteps
