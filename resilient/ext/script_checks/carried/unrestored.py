@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from resilient.core.imports import is_of_framework, is_script_module
 from resilient.core.state.objects.marks import fingerprints, is_array
 from resilient.core.state.objects.plain import State
+from resilient.core.state.objects.shard import OptimizerView
 from resilient.core.state.objects.walk import (
     ATOMS,
     CODE,
@@ -58,7 +59,8 @@ class Unrestored:
 
     def __init__(self, protected: Iterable[Any], fields: ProtectedFields, began_s: float) -> None:
         objects, self.fields, self.began_s = list(protected), fields, began_s
-        self.protected = set(map(id, objects))
+        inner = [value.inner for value in objects if isinstance(value, OptimizerView)]
+        self.protected = set(map(id, (*objects, *inner)))
         self.loaders = {id(value) for value in objects if hasattr(type(value), "num_done")}
         self._modules = [value for value in objects if isinstance(value, nn.Module)]
         # A loader or an optimizer looks after those inside it, and so does a `state_dict()`.
