@@ -49,7 +49,6 @@ from resilient.core.state.objects.walk import (
     callbacks_of,
     is_constant,
     is_of_platform,
-    is_of_process,
     length_of,
     names_of_framework,
     sampled_parts,
@@ -443,7 +442,9 @@ def _is_closed(kind: type) -> bool:
 
 def serves_process(value: Any) -> bool:
     """Return whether an object is a logger or a handle, or holds a handle."""
-    if is_of_process(value) or belongs_to(type(value), (*_LOGGERS, "torch.utils.tensorboard")):
+    if belongs_to(type(value), (*_LOGGERS, "torch.utils.tensorboard", "torch.utils.hooks")):
+        return True
+    if Classifier().classify(value).fate is Fate.PROCESS:
         return True
     return any(map(_is_handle, (value, *attributes_of(value).values())))
 

@@ -39,6 +39,7 @@ from resilient.core.state.small_state.loop_scope import LoopScope
 from resilient.core.state.small_state.record import Values, dump_fields
 from resilient.core.state.snapshot import StateSnapshot, Tensors, on_device
 from resilient.core.torch_private.ddp import comm_hook_states
+from resilient.core.torch_private.tensors import parameters_in
 from resilient.errors import ConfigError
 
 
@@ -165,7 +166,8 @@ class ProtectedFields:
             inner.append((f"{entry.name}.step", inspect.unwrap(type(entry.optimizer).step)))
         for value in protected.values():
             if isinstance(value, nn.Module):
-                restored += (p.grad for p in value.parameters() if p.grad is not None)
+                params = [param for _, param in parameters_in(value)]  # a shard may derive them
+                restored += params + [param.grad for param in params if param.grad is not None]
         declaring = {name: value for name, value in protected.items() if _declares_state(value)}
         return Roots([], [], inner, declaring, protected, known.variant(restored))
 

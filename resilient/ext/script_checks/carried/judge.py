@@ -12,6 +12,7 @@ from types import CodeType
 from typing import Any
 
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from resilient.core.checks.liveness import FUNCTIONS, LiveVariables, Loop, Names, read_by, stored
 from resilient.core.state.objects.walk import ATOMS, CONTAINERS
@@ -114,6 +115,11 @@ class Site:
             is_new = id(value) not in source.protected or all(type(it) is ast.Call for it in given)
             if is_new and self.objects.reads_loader(value):
                 continue
+            is_wrapper = isinstance(value, DistributedDataParallel) and self.objects.is_restored(
+                value
+            )
+            if is_wrapper and all(type(it) is ast.Call for it in given):
+                continue  # a recovery wraps the module in the same way
             if not names.is_lost(name, loop, source, times):
                 continue
             # `sums += x` changes a tensor or a list in place, so the name keeps its object.
