@@ -48,7 +48,7 @@ class CheckedCall(CallExtension):
 
     def between_steps(self) -> None:
         if self._new_code is not None:
-            self._new_code.begin_step()
+            self._call.steps.leave_with(self._new_code.begin_step())
         if self._checks is not None:
             self._checks.look()
 

@@ -62,11 +62,14 @@ class NewCode:
     def begin_epoch(self) -> None:
         self._before_epoch = self._read()
 
-    def begin_step(self) -> None:
-        """Accept what the code before the batches has made, until the next epoch."""
-        if (before := self._before_epoch) is not None:
-            self._before_epoch = None
-            self._of_epoch = {key for key, _ in self._read().items() - before.items()}
+    def begin_step(self) -> ConfigError | None:
+        """Accept what the code before the batches has made, until the next epoch. Return the
+        refusal of what only an earlier epoch has made."""
+        if (before := self._before_epoch) is None:
+            return None
+        self._before_epoch = None
+        self._of_epoch = {key for key, _ in self._read().items() - before.items()}
+        return None if self._of_call is None else self.refusal()
 
     def refusal(self) -> ConfigError | None:
         """Return the refusal of the code that a return to the newest checkpoint would lose."""

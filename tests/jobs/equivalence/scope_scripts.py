@@ -159,12 +159,13 @@ def gradients_across_steps(job):
 
 
 @row(refusal='the loop has changed "model.1.<hooks>"')
-def hook_from_a_later_epoch_on(job):
-    def before_epoch(epoch):
-        if epoch == 1:
+def hook_from_the_second_step_on(job):
+    def loss(model, batch):
+        if job.step == 1:
             model.module[1].register_forward_hook(lambda _, __, output: output / 2)
+        return loss_of(model, batch)
 
-    return fit(job, model := DDP(net()), before_epoch=before_epoch)
+    return fit(job, DDP(net()), loss=loss)
 
 
 @row("rank=1,step=17", is_stopped=True)
