@@ -205,7 +205,7 @@ MISTAKES: dict[Callable[[], Script], str] = {
     TrainsTwiceInAnEpoch: "it may train on it only once",
     KeepsTheLoaderOfAnEarlierEpoch: "For another loader in each epoch",
     ProtectsAKeptDataLoader: "before it, and read that loader in the loop",
-    CreatesTheSchedulerLate: "a fault would reset the StepLR, because it is not protected",
+    CreatesTheSchedulerLate: '"self.scheduler" cannot be restored',
     ForgetsTheScaler: "a fault would reset the GradScaler, because it is not protected",
     ForgetsTheNames: "write job.protect(model=model, optimizer=optimizer, loader=loader)",
     CountsInText: "the number of epochs or steps must be a whole number",
