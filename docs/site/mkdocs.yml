@@ -73,6 +73,8 @@ nav:
       - reference/options.md
       - reference/api.md
       - reference/adapter-api.md
+      - reference/rendezvous.md
+      - reference/frameworks.md
       - reference/limits.md
       - reference/benchmarks.md
       - reference/formats.md

@@ -31,7 +31,7 @@ a time is expected. A path may begin with `~`. An empty value, such as that of a
 is an error for paths and for all options that `torchrun` does not have.
 
 An option with the scope *job* must be the same on all nodes, whereas one with the scope *node* \
-may differ. [Several nodes](../operate/multi-node.md#rendezvous-settings) lists the keys of \
+may differ. [Rendezvous and ports](rendezvous.md#settings) lists the keys of \
 `--rdzv-conf`, and [Fault injection](../operate/fault-injection.md) those of `--inject`."""
 
 API_INTRODUCTION = """\
