@@ -542,15 +542,21 @@ _INTRODUCTION = """\
 usage: resilient-run [OPTION ...] SCRIPT [ARGUMENT ...]
 
 Launch a distributed training script, as torchrun does, and keep it running
-when ranks or nodes fail. The script needs @resilient.train, or --adapt if it
-uses the Trainer of Hugging Face or Lightning. For a program that starts
-torchrun itself, use `resilient adapt -- COMMAND`.
+when ranks or nodes fail. There are three ways to run a script:
 
-Train on four GPUs, and write checkpoints:
-  resilient-run --standalone --nproc-per-node 4 --checkpoint-dir DIR train.py
+1. Any script, unchanged. After a fault, it restarts from its own checkpoints:
+  resilient-run --nproc-per-node 4 --restart-args '--resume {newest:out/*.pt}' train.py
 
-Kill rank 2 at step 40 to see the job recover:
-  resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=40 train.py"""
+2. A script with the Trainer of Hugging Face or Lightning, unchanged. After a
+   fault, it continues from memory in new processes:
+  resilient-run --nproc-per-node 4 --adapt --checkpoint-dir DIR train.py
+
+3. Your own loop with @resilient.train. After a fault, the surviving processes
+   stay, and continue from memory:
+  resilient-run --nproc-per-node 4 --checkpoint-dir DIR train.py
+
+With 2 and 3, add --inject kill:rank=2,step=40 to see a recovery. For a program
+that starts torchrun itself, use `resilient adapt -- COMMAND`."""
 
 _EPILOGUE = """
 Without etcd, all nodes need the same secret. It is in ~/.resilient-secret,

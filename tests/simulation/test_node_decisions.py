@@ -260,6 +260,6 @@ def test_a_slow_rank_is_replaced_and_then_excluded(monkeypatch: pytest.MonkeyPat
     trace = process.trace()
     assert "rank 1 gets a new process" in trace and "is excluded" not in trace
     assert "WorkMeasured" not in "".join(line for line in trace.split("\n") if " leader " in line)
-    assert "slot n0:1 is excluded: it is slow with a new process, too" in slot.trace()
+    assert "device n0:1 is excluded: it is slow with a new process, too" in slot.trace()
     monkeypatch.setattr(slow_ranks, "_is_slow", lambda work, usual: work.rank == 0)
     assert broken(process.run()) == "slow ranks"

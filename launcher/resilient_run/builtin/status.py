@@ -71,7 +71,7 @@ def _standby(state: NodeState) -> dict[str, str]:
 def _phase(state: NodeState) -> str:
     """Return the phase of a node that does not know the phase of the job."""
     if state.lease.fenced or state.lease.is_lost:
-        return "without a lease"
+        return "disconnected"
     if state.plans.published is None:
         return "forming"
     return "running" if state.plans.entered == state.plans.published.generation else "waiting"

@@ -45,6 +45,7 @@ class TerminalService(AgentService):
     ) -> None:
         if now_s != self._step_read[0]:  # thousands of decisions may come at once
             self._step_read = now_s, self._agent.heartbeats.newest_step
+        self._console.device = self._agent.pool.device_description
         # The message comes after the effects, because a slow terminal must not delay a recovery.
         loop, step = asyncio.get_running_loop(), self._step_read[1]
         loop.call_soon(self._console.tell, before, event, decision, now_s, step)
@@ -67,7 +68,7 @@ class TerminalService(AgentService):
         agent = self._agent
         job, state, managed = agent.leadership.job, agent.state, agent.pool.managed
         if state.lease.incarnation is None or state.waits_s is not None:
-            return "the rendezvous to give this node a lease"
+            return "the rendezvous to accept this node"
         if job is not None and job.wait is not None and job.wait.kind not in WHILE_TRAINING:
             is_for_workers = job.wait.kind == WaitKind.WORKERS
             return late_workers.in_words(job) if is_for_workers else job.wait.text

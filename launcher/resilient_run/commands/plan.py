@@ -66,7 +66,7 @@ _INPUTS = {
     "interval": (_PERIOD, "", "the time between two checkpoints of torchrun, if not the best one"),
     "standby": (_NUMBER, "", "the number of standby nodes, if not the best one"),
     "recovery": (_TIME, "", "the time from a failure until resilient trains again"),
-    "overhead": (_SHARE, "", "the share of a step that the vote takes"),
+    "overhead": (_SHARE, "", "the share of a step that resilient takes"),
     "copy": (_TIME, "", "the time by which a memory checkpoint delays the training"),
     "total_loss_every": (_PERIOD, "30d", "the mean time between losses of all copies in memory"),
     "price": (_PRICE, "2", "the price of one GPU for one hour"),

@@ -20,6 +20,8 @@ PATIENCE_S = 30.0
 """A wait gets its first line after this time."""
 GROWTH = 4
 """Each further line comes when the wait has lasted this many times as long."""
+WAITING = "still waiting after {time} for {what}"
+IMPORTING = "still importing {what} after {time}"
 STOPPED_S = 10.0
 """A helper process is stuck if a signal has stopped it for this time."""
 
@@ -40,9 +42,9 @@ class Reminder:
         self._thread = threading.Thread(target=self._remind, daemon=True)
         self._thread.start()
 
-    def begin(self, what: str) -> None:
+    def begin(self, what: str, line: str = WAITING) -> None:
         """Begin a new wait, which ends the last one."""
-        self._wait = what, itertools.count(1)  # one attribute, so that the thread needs no lock
+        self._wait = what, line, itertools.count(1)  # one attribute, so the thread needs no lock
 
     def continue_with(self, what: str) -> None:
         """Begin a new wait, unless this is the current one."""
@@ -57,12 +59,12 @@ class Reminder:
     def _remind(self) -> None:
         due_s = PATIENCE_S
         while not self._is_closed.wait(POLL_S):
-            what, polls = self._wait
+            what, line, polls = self._wait
             num_polls = next(polls)
             if num_polls == 1:
                 due_s = PATIENCE_S
             if num_polls * POLL_S >= due_s:
-                self._say(f"still waiting after {due_s:g} s for {what}")
+                self._say(line.format(time=f"{due_s:g} s", what=what))
                 due_s *= GROWTH
 
 

@@ -1,7 +1,8 @@
 """The messages of `resilient-run` on stderr, while the job runs and when it ends.
 
 On a terminal, there is also a progress line. After a failure, the report has the last word.
-`resilient-run` adds nothing to the output of an unmodified script that does not fail.
+A job without an incident gets one line at its start and one at its end, and an unmodified script
+that does not fail gets none.
 """
 
 import os
@@ -47,7 +48,7 @@ from resilient_run.report.history import History
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summarizer import Summarizer, summarize
 from resilient_run.report.summary import Recovery, Summary
-from resilient_run.report.text.whole import summary_text
+from resilient_run.report.text.whole import is_uneventful, summary_line, summary_text
 from resilient_run.report.text.words import (
     counted,
     duration,
@@ -57,6 +58,7 @@ from resilient_run.report.text.words import (
 )
 
 PROGRAM = "resilient-run"
+NOT_SAVED = "without --checkpoint-dir, progress is lost if the job stops"
 _TOLD_EFFECTS = (
     ev.ExcludeSlot,
     features.machines.JudgeNode,
@@ -102,9 +104,13 @@ class Console:
 
     Args:
         is_program: the job has `--adapt`, so advice about its train function would not help.
+
+    Attributes:
+        device: what the ranks of this node train on, or "" if none of them has told it.
     """
 
     def __init__(self, stream: TextIO | None = None, *, is_program: bool = False) -> None:
+        self.device = ""
         self._terminal = stream or sys.stderr  # only for questions, because a write may block
         self._stream = NonblockingStream(self._terminal)
         self._num_rows = 0  # of the terminal, while the progress line has the last one
@@ -141,8 +147,8 @@ class Console:
         after = decision.state
         if isinstance(event, ev.WorkerExited) and event.note and after.phase is not Phase.CLOSED:
             self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
-        if isinstance(event, ev.WorkerRestored):
-            self._tell_start(after, event)
+        if isinstance(event, ev.WorkerRestored) and not self._has_started:
+            self._tell_start(before, event)
         self._tell_faults(before, decision, _step_of(event, max(after.committed_step, step)))
         self._tell_data(before, event, decision)
         self._tell_hang(before, decision)
@@ -169,9 +175,17 @@ class Console:
         return any(narrator.is_retrying for narrator in self._narrators)
 
     def _tell_start(self, state: JobState, restored: ev.WorkerRestored) -> None:
-        if not (self._has_started or state.config.is_durable or restored.has_own_checkpoints):
-            self.say("a stop will save nothing, because the job has no --checkpoint-dir")
-        self._has_started = True
+        """Print the first line of the job when rank 0 begins to train."""
+        if (plan := state.plan) is None or plan.rank_of(restored.worker) != 0:
+            return
+        self._has_started, point = True, plan.resume_point
+        parts = [f"training on {self.device}"] if self.device else []
+        if plan.generation == 0 and point.kind is ResumeKind.DURABLE:
+            parts.append(f"continuing from step {point.step}, from disk")
+        if not (state.config.is_durable or restored.has_own_checkpoints):
+            parts.append(NOT_SAVED)
+        if parts:
+            self.say("; ".join(parts))
 
     def _tell_wait(self, before: JobState, decision: Decision, now_s: float) -> None:
         wait = decision.wait
@@ -313,9 +327,7 @@ class Console:
             self._told_advice.add(line)
             self.say(line)
         if plan.generation == 0:
-            if point.kind is ResumeKind.DURABLE:
-                self.say(f"continuing from step {point.step}, from disk")
-            return
+            return  # see `_tell_start`
         if self._is_retrying and _is_same_attempt(plan, before.plan):
             return
         source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DURABLE: "disk"}.get(point.kind)
@@ -436,6 +448,8 @@ class Console:
     ) -> None:
         """Write what `resilient report` says of the run, with the path of the checkpoint.
 
+        A job that has finished without an incident gets only the first line of it.
+
         is_plain: the script is unmodified, and was never restarted.
         written_step: the newest step on disk. It can be newer than the one in the journal.
         with_traceback: False if the rank that failed first has written it to the same stream.
@@ -450,6 +464,9 @@ class Console:
                 summary = replace(summary, health=())
             if written_step > (summary.durable_step or 0):
                 summary = replace(summary, durable_step=written_step)
+            if is_uneventful(summary):
+                self.say(summary_line(summary, journal.path, checkpoint_dir))
+                return
             num_warnings, summary = len(summary.warnings), replace(summary, warnings={})
             text = summary_text(summary, checkpoint_dir, with_traceback=with_traceback)
             if num_warnings:  # each one has had its line

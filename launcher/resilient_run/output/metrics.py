@@ -35,12 +35,12 @@ class Metrics:
     def collect(self) -> Iterator[Any]:
         """Yield all metrics. `generate_latest` calls this method."""
         now, past = self._now, self._summary
-        yield self._gauge("generation", "Newest generation of the job.", now["generation"])
+        yield self._gauge("generation", "Grows with every recovery or resize.", now["generation"])
         counts = Counter(now["states"].values())
         states = {state: counts[state] for state in RANK_STATES}
         yield self._gauge("ranks", "Ranks of this node by their state.", states, "state")
         steps = [*now["steps"].values(), past.num_steps if past is not None else 0]
-        yield self._counter("steps", "Committed steps of the job.", max(steps))
+        yield self._counter("steps", "Completed steps of the job.", max(steps))
         ages_s = [age_s for age_s in now["last_step_s"].values() if age_s is not None]
         if ages_s:
             text = "Unix time of the latest step of this node."

@@ -54,7 +54,7 @@ class JobCopies(Struct, frozen=True):
         copies: the newest step in each place that has all shards.
         setbacks: a text for each kind of fault, which says how many steps its worst case loses.
         silent: the nodes that have not answered. If there are any, nothing else is known.
-        interval: a text with the interval that the ranks have chosen, and its reasons; or "".
+        interval: a text with the interval that the ranks have chosen, and its cost; or "".
         shortage: the line of the first node that lacks memory, with the number of others, or "".
         disk_interval: a text that says when the job writes checkpoints to disk, or "".
     """
@@ -100,7 +100,7 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     return JobCopies(
         copies,
         _setbacks(plan, max(held_copy.label.step for held_copy in live), memory, stored),
-        interval=_interval_text(plan, first.interval),
+        interval=_interval_text(first.interval),
         shortage=_shortage_text(known),
         disk_interval=_disk_text(plan, first),
     )
@@ -114,17 +114,12 @@ def _shortage_text(nodes: Mapping[str, NodeCopies]) -> str:
     return f"node {short[0]}{more}: {nodes[short[0]].shortage}"
 
 
-def _interval_text(plan: Plan, interval: CopyInterval | None) -> str:
+def _interval_text(interval: CopyInterval | None) -> str:
     if interval is None or not interval.between_s:
         return ""
-    faults = plan.resume_point.faults
-    origin = f"from a published rate and {counted(len(faults.steps), 'recent case')}"
-    copy, step, between = map(short_time, (interval.copy_s, interval.step_s, interval.between_s))
+    copy, step = short_time(interval.copy_s), short_time(interval.step_s)
     every = f"every {interval.num_steps} steps" if interval.num_steps > 1 else "in each step"
-    return (
-        f"a memory checkpoint {every}: it costs {copy}, a step takes {step}, and a fault is "
-        f"expected every {between} ({'--time-between-faults' if faults.given_s else origin})"
-    )
+    return f"a memory checkpoint {every}: it costs {copy}, and a step takes {step}"
 
 
 def _disk_text(plan: Plan, node: NodeCopies) -> str:

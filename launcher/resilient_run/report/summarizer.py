@@ -322,8 +322,7 @@ class Summarizer:
     def _machines(self) -> dict[Site, str]:
         ranked = self.plan.nodes if self.plan is not None else ()
         states = {
-            self.sites[node]: "has ranks" if node in ranked else "stands by"
-            for node in self.present
+            self.sites[node]: "active" if node in ranked else "standby" for node in self.present
         }
         repaired = {self.sites[node] for node in self.present.intersection(ranked) - self.judged}
         return states | dict.fromkeys(self.barred - repaired, "excluded")

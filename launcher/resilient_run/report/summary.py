@@ -235,7 +235,7 @@ class Summary:
         training_s: time from this call to the end of training, or until now.
         lost_s: the part of training_s that recoveries, scale-ups and slowdowns have taken.
         usual_step_s: duration of a usual step. None: the agent has not measured it yet.
-        machines: the state of each machine for people, such as "excluded" or "has ranks".
+        machines: the state of each machine for people, such as "excluded" or "active".
         missing: a sentence for each journal that belongs to the training, and was not read.
         is_silent: the job has no outcome, and no agent of it answers.
         is_unmodified: the steps are those of a script without a train function.

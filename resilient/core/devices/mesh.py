@@ -50,7 +50,7 @@ class StaleMesh(DeviceMesh):
         return id(self)
 
     def __repr__(self) -> str:
-        return "<DeviceMesh of a generation that has ended>"
+        return "<DeviceMesh from before a recovery>"
 
     def __enter__(self) -> NoReturn:
         _refuse()
@@ -138,6 +138,6 @@ def _joins_replicas(replica_of: Callable[[int], int], mesh: DeviceMesh, axis: in
 def _refuse() -> NoReturn:
     """Raise StaleGeneration."""
     raise StaleGeneration(
-        "this DeviceMesh belongs to a generation that has ended: create it again in the train "
-        "function, or use job.mesh"
+        "this DeviceMesh is from an earlier call of the train function: create it again in each "
+        "call, or use job.mesh"
     )

@@ -287,7 +287,7 @@ def _create(is_aborting: Callable[[], bool], backend: Any, call: Callable[[], No
         try:
             with aborts.sparing(backend):
                 if is_aborting() or is_abandoned.is_set():  # its abort may be in progress
-                    raise Interrupted("the generation was aborted before a communicator existed")
+                    raise Interrupted("the job was interrupted before a communicator existed")
                 call()
                 aborts.watch(backend)
         except BaseException as error:
@@ -301,7 +301,7 @@ def _create(is_aborting: Callable[[], bool], backend: Any, call: Callable[[], No
     try:
         while not wait([created], CHECK_EVERY_S).done:
             if is_aborting():
-                raise Interrupted("the generation was aborted while a communicator was created")
+                raise Interrupted("the job was interrupted while a communicator was created")
     except BaseException:  # also that of a signal handler
         is_abandoned.set()
         raise

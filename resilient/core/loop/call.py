@@ -234,8 +234,8 @@ class TrainCall:
         if not has_mesh and any(ddp.unwrap(module) is not module for module in modules_in(result)):
             raise ConfigError(
                 "the factory of job.build() returns a DistributedDataParallel module, which "
-                "belongs to one generation: write DDP(job.build(make)), with a factory that makes "
-                "the plain module"
+                "cannot be kept across a recovery: write DDP(job.build(make)), with a factory that "
+                "makes the plain module"
             )
         return result
 

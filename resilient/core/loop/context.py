@@ -176,7 +176,7 @@ class ProcessContext:
     def check(self, generation: int) -> None:
         """Raise Interrupted if the agent has aborted this generation."""
         if self.client.is_aborted(generation):
-            raise Interrupted(f"generation {generation} has ended")
+            raise Interrupted("the job has interrupted this rank")
 
     def wait(self, generation: int, timeout_s: float) -> None:
         """Sleep, but raise Interrupted as soon as this generation is aborted."""

@@ -102,11 +102,11 @@ class OptimizerHooks(StepStrategy):
         if self._steps.is_after_batches:
             raise ConfigError(
                 f"the optimizers made more than {MAX_UNCOMMITTED} steps after the batches of an "
-                "epoch, where no step is committed. Train in the loop over the protected loader"
+                "epoch, where the job counts no steps. Train in the loop over the protected loader"
             )
         raise ConfigError(
-            f"the optimizers made more than {MAX_UNCOMMITTED} steps before the first commit. Read "
-            "the training data from a protected job.loader() instead of a DataLoader, or call "
+            f"the optimizers made more than {MAX_UNCOMMITTED} steps, and the job has counted none. "
+            "Read the training data from a protected job.loader() instead of a DataLoader, or call "
             "job.commit() after each step"
         )
 

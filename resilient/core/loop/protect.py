@@ -147,7 +147,7 @@ def _name_back_end(call: TrainCall) -> None:
     if context.has_protected or isinstance(context.client, NoAgent):
         return
     context.has_protected = True
-    if place.rank == 0:
+    if place.local_rank == 0:
         context.client.send(wire.TrainsOn(groups.describe(call.device)))
     if place.local_rank == 0 and place.world_size > 1 and dist.is_initialized():
         groups.warn_if_not_abortable(call.device)

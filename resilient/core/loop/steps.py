@@ -267,15 +267,15 @@ class Steps:
         generation = self._generation_context.generation
         if self.phase is StepPhase.ENDED:
             raise StaleGeneration(
-                f"this Job belongs to generation {generation}, which has ended: use the one that "
-                "the train function is given",
+                "this Job is from an earlier call of the train function: use the one that the "
+                "current call is given",
                 generation=generation,
                 rank=self._generation_context.rank,
             )
         if isinstance(self.finding, ConfigError):
             raise self.finding
         if self.finding is not None:
-            raise Interrupted(f"generation {generation} has ended")
+            raise Interrupted("the job has interrupted this rank")
         self._context.check(generation)
 
     def leave_with(self, finding: Finding | None) -> None:

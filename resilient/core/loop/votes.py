@@ -350,8 +350,8 @@ class Votes:
             client.wait_abort(self._generation, ABORT_WAIT_S)
         self._context.check(self._generation)
         text = (
-            "a vote of the ranks has failed without a fault: all ranks must start the same "
-            "collectives before optimizer.step(), and before the commit, and abort no process group"
+            "the ranks could not synchronize, although none has failed: all ranks must start the "
+            "same collectives before and after optimizer.step(), and abort no process group"
         )
         say(text)  # the agent takes the error of a collective for a mere consequence
         raise dist.DistError(text)

@@ -399,7 +399,7 @@ class AgentClient:
             if not self._has_interrupted:
                 self._has_interrupted = True
                 patch(sys, "unraisablehook", around(_show_unless_interrupted))
-            raise Interrupted(f"generation {self._inside} has ended")
+            raise Interrupted("the job has interrupted this rank")
 
     def restore_signals(self) -> None:
         """Restore the signal handlers from before `open`, and let those of the script exit."""

@@ -221,7 +221,7 @@ class WorkerLoop:
         try:
             check()
             if self.context.protected.sources.finds_damage():
-                exits.give_up_rank("the state has changed since its commit")
+                exits.give_up_rank("the state has changed since the end of its step")
             store = connect_to_store(client, order, check)
             idle_rank_transfer.give(store, order.donor, order.resume_point, self.context.protected)
         except (RuntimeError, Interrupted, ResilientError) as error:

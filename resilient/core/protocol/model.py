@@ -575,7 +575,7 @@ class Plan(Struct, frozen=True, dict=True):
         if self.mesh is not None and (min(self.mesh) < 1 or prod(self.mesh) != self.world_size):
             raise ValueError("the mesh does not fit the number of ranks")
         if not all(0 <= rank < self.world_size for _, rank in self.donors):
-            raise ValueError("a donor for a rank that does not exist")
+            raise ValueError("a source of the state for a rank that does not exist")
         if self.racks and len(self.racks) != self.num_nodes:
             raise ValueError("the racks do not fit the number of nodes")
 

@@ -38,7 +38,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         new_processes: no process calls the train function twice.
         adapts: the main module is the train function.
         program_runner: the module whose `run` then calls it, or "".
-        has_restart_arguments: the job has `--restart-args`.
+        has_restart_arguments, has_checkpoint_dir: the job has `--restart-args`, `--checkpoint-dir`.
         has_no_trainer: the job has given `--adapt` up.
         resizing_option: the option with which the number of ranks may change, or "".
         max_nodes, num_slots: the largest number of nodes, and the slots of this one. 0: not known.
@@ -54,6 +54,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     new_processes: bool = False
     adapts: bool = False
     has_restart_arguments: bool = False
+    has_checkpoint_dir: bool = False
     has_no_trainer: bool = False
     program_runner: str = ""
     resizing_option: str = ""

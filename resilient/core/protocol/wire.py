@@ -41,7 +41,7 @@ class WireError(ResilientError):
 
 
 class TrainsOn(FromWorker, frozen=True):
-    """Rank 0 describes its device and its back end, for the line at the start of a job."""
+    """Local rank 0 describes its device and its back end, for the line at the start of a job."""
 
     description: str
 

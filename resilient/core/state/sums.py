@@ -82,7 +82,7 @@ def kernel_of(device: torch.device) -> c_void_p | None:
     except OSError as error:
         warn(
             "no checksum kernel",
-            f"each commit on {device} takes longer, because a kernel cannot be used: {error}",
+            f"checkpoints on {device} take longer, because a kernel cannot be used: {error}",
         )
         return None
     return kernel

@@ -148,7 +148,7 @@ class Injector:
         assert self._wait_abort is not None
         longest_s = threading.TIMEOUT_MAX
         if self._wait_abort(self._generation, min(seconds or longest_s, longest_s)):
-            raise Interrupted(f"generation {self._generation} has ended")
+            raise Interrupted("the job has interrupted this rank")
 
 
 def _cause(injection: injections.Injection, step: int) -> None:

@@ -240,4 +240,4 @@ class _WithoutResult:
     def check(self, start: wire.Start) -> None:
         self._client.send(self._request)  # the leader may be a new one
         self._client.wait_abort(start.generation, threading.TIMEOUT_MAX)
-        raise Interrupted(f"generation {start.generation} has ended")
+        raise Interrupted("the job has interrupted this rank")

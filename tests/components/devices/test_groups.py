@@ -46,7 +46,7 @@ def test_an_old_mesh_is_refused_and_unequal_to_a_new_one() -> None:
         lambda: old.get_rank(),
         tensor.full_tensor,
     ):
-        with pytest.raises(StaleGeneration, match=r"generation.*ended"):
+        with pytest.raises(StaleGeneration, match="earlier call"):
             use()
 
 

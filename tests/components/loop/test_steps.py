@@ -103,7 +103,7 @@ def vote_in_each_way(rank: int, world_size: int, gate: Path) -> None:
             assert not votes.wait_for_all()
         torch.distributed.barrier()
         assert votes.wait_for_all()
-        with pytest.raises((ConfigError, torch.distributed.DistError), match=r"places|a vote"):
+        with pytest.raises((ConfigError, torch.distributed.DistError), match=r"places|synchron"):
             votes.wait_for_all(VotePlace.SECTION if rank else VotePlace.SECTION_END)
         torch.distributed.barrier()
 

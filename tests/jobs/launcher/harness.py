@@ -14,6 +14,7 @@ from typing import Any
 import psutil
 
 from resilient_run.core.zygote import store_process
+from resilient_run.output.console import NOT_SAVED
 from tests.support.clock import SAMPLE_S
 from tests.support.waiting import wait_at_most, wait_until
 from tests.support.warm import WarmServer
@@ -88,9 +89,9 @@ def store_processes(pid: int) -> dict[int, int]:
 def without_state(stderr: str) -> str:
     """Remove the lines that a busy test machine can cause: health warnings and long waits. Also
     remove the warning that each job without a checkpoint directory prints."""
-    starts = "warn: host.", "still waiting after 30 s", "a stop will save nothing"
+    starts = "warn: host.", "still waiting after 30 s", "still importing torch after 30 s"
     causes = tuple(f"resilient-run: {start}" for start in starts)
-    lines = stderr.splitlines(keepends=True)
+    lines = stderr.replace(f"; {NOT_SAVED}", "").splitlines(keepends=True)
     return "".join(line for line in lines if not line.startswith(causes))
 
 

@@ -554,7 +554,7 @@ def test_a_newer_plan_ends_the_generation_before_it(nodes: tuple[str, ...]) -> N
     agent = Agent()
     agent.enter(plan(0, "n0", "n1"))
     effects = agent.tell(published(plan(1, *nodes)))
-    assert effects[0] == nm.Fence(0, "a newer generation has begun")
+    assert effects[0] == nm.Fence(0, "the job has continued without them")
     assert agent.state.inventory.workers[W0].generation == 0  # it has not entered anything
     assert agent.at(5.0) == [nm.CarryOut(ev.KillWorker(W0, LATE))]
 

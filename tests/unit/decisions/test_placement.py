@@ -183,8 +183,8 @@ def test_from_eight_to_one() -> None:
         seen.append((show(world.plan), world.slots, world.idle))
         assert world.plan.first_world_size == 2
     assert seen == [
-        ("pp 1 x dp 2 x tp 2, 3 slots idle", "b/0 b/1 c/0 c/1", "a/1 d/0 d/1"),
-        ("pp 1 x dp 2 x tp 2, 2 slots idle", "d/0 d/1 c/0 c/1", "a/1 b/0"),
+        ("pp 1 x dp 2 x tp 2, 3 devices idle", "b/0 b/1 c/0 c/1", "a/1 d/0 d/1"),
+        ("pp 1 x dp 2 x tp 2, 2 devices idle", "d/0 d/1 c/0 c/1", "a/1 b/0"),
         ("pp 2 x dp 2 x tp 1", "d/0 a/1 d/1 b/0", ""),
         ("pp 1 x dp 2 x tp 1", "a/1 b/0", ""),
         ("pp 1 x dp 1 x tp 1", "b/0", ""),
@@ -199,7 +199,7 @@ def test_back_to_eight() -> None:
     first = world.slots
     world.lose("c")
     world.out(1)
-    assert show(world.plan) == "pp 1 x dp 2 x tp 2, 2 slots idle"
+    assert show(world.plan) == "pp 1 x dp 2 x tp 2, 2 devices idle"
     assert world.idle == "d/0 d/1"
     waiting = {world.at("d/0"), world.at("d/1")}
     assert world.plan.resume_point.source_ranks == (0, 1, 2, 3)
@@ -296,7 +296,7 @@ def test_where_no_mesh_fits_the_job_waits_for_a_node() -> None:
     world.lose("b")
     world.out(1, lambda rank, step: world.replica(rank, step) + copy(world, 1 - rank // 2, rank))
     assert world.state.phase is Phase.COLLECTING
-    assert "pp=2 x dp=1 x tp=2 needs 2 groups of 2 slots" in world.reason
+    assert "pp=2 x dp=1 x tp=2 needs 2 groups of 2 devices" in world.reason
     assert len(world.state.workers) == 2  # state is kept
     world.join("c")
     assert show(world.plan) == "pp 2 x dp 1 x tp 2" and world.slots == "a/0 a/1 c/0 c/1"
@@ -316,7 +316,7 @@ def test_a_wait_for_a_node_ends() -> None:
     world.out(1, lambda rank, step: world.replica(rank, step) + copy(world, 1 - rank // 2, rank))
     world.later(world.config.min_nodes_timeout_s)
     assert world.state.outcome is Outcome.NODE_LOST
-    assert "needs 2 groups of 2 slots" in world.state.ending.reason
+    assert "needs 2 groups of 2 devices" in world.state.ending.reason
 
 
 def test_a_mesh_that_never_fits_is_the_users_to_mend() -> None:
@@ -331,7 +331,7 @@ def test_the_least_world_size_of_the_command_line_counts_too() -> None:
     world.tell(HealthCheckFailed(Slot("b", 0), "hot"))
     world.out(1)
     assert world.state.phase is Phase.COLLECTING and world.state.waits_for(WaitKind.NODES)
-    assert "2 groups of 2 slots" in world.reason and "(min_world_size=3)" in world.reason
+    assert "2 groups of 2 devices" in world.reason and "(min_world_size=3)" in world.reason
     world = World(1, Parallel(max_replicas=1), Config(num_spares=0, min_world_size=2))
     assert world.state.outcome is Outcome.MISCONFIGURED
     assert "min_world_size=2 is never" in world.state.ending.reason
@@ -384,7 +384,7 @@ def stages_on_four_nodes() -> World:
 def test_who_has_no_place_gives_what_nobody_else_holds() -> None:
     world = stages_on_four_nodes()
     plan = world.plan
-    assert show(plan) == "pp 1 x dp 2 x tp 2, 2 slots idle" and world.idle == "a/0 c/1"
+    assert show(plan) == "pp 1 x dp 2 x tp 2, 2 devices idle" and world.idle == "a/0 c/1"
     assert sorted(world.slots.split()) == ["b/0", "b/1", "d/0", "d/1"]
     assert plan.donors == ((world.at("a/0"), 0), (world.at("c/1"), 1))
     assert (plan.resume_point.step, plan.resume_point.sharding_id) == (1, SHARDING_ID)

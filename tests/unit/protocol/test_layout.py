@@ -91,8 +91,8 @@ def test_memory_says_how_many_slots_share_a_state():
     sharded = Parallel(shard_data=True, state_bytes=501, slot_bytes=100)
     assert chosen(sharded, {"a": node(4), "b": node(2)}).mesh == (1, 6, 1)
     assert refused(sharded, {"a": node(4), "b": node(1)}) == (
-        "no layout fits: pp=1 x dp=6 x tp=1 needs 6 slots, and there is room for 5 "
-        "(state_bytes=501 in slot_bytes=100 each): wait for 1 more slot"
+        "no layout fits: pp=1 x dp=6 x tp=1 needs 6 devices, and there is room for 5 "
+        "(state_bytes=501 in slot_bytes=100 each): wait for 1 more device"
     )
 
 
@@ -293,29 +293,29 @@ def test_who_filled_a_hole_keeps_it():
         (
             Parallel(tensor=(4,)),
             {"a": node(3), "b": node(2)},
-            "tensor=(4,) needs 4 slots on one node, and the fullest has 3: "
+            "tensor=(4,) needs 4 devices on one node, and the fullest has 3: "
             "allow tensor=2 or wait for a node",
         ),
         (
             Parallel(tensor=(2,), pipeline=(4, 2)),
             {"a": node(3), "b": node(1)},
-            "pp=2 x dp=1 x tp=2 needs 2 groups of 2 slots, each on one node, and there is room "
-            "for 1: allow tensor=1, allow pipeline=1 or wait for 2 more slots",
+            "pp=2 x dp=1 x tp=2 needs 2 groups of 2 devices, each on one node, and there is room "
+            "for 1: allow tensor=1, allow pipeline=1 or wait for 2 more devices",
         ),
         (
             Parallel(min_world_size=4),
             {"a": node(3)},
-            "pp=1 x dp=4 x tp=1 needs 4 slots, and there is room for 3 (min_world_size=4): "
-            "lower min_world_size to 3 or wait for 1 more slot",
+            "pp=1 x dp=4 x tp=1 needs 4 devices, and there is room for 3 (min_world_size=4): "
+            "lower min_world_size to 3 or wait for 1 more device",
         ),
         (
             Parallel(tensor=(4, 1), state_bytes=300, slot_bytes=100),
             {"a": node(3)},
-            "tensor=4 needs 4 slots on one node, and the fullest has 3 "
+            "tensor=4 needs 4 devices on one node, and the fullest has 3 "
             "(state_bytes=300 in slot_bytes=100 each): wait for a node",
         ),
-        (Parallel(), {"a": []}, "no slot is alive: wait for a node"),
-        (Parallel(), {}, "no slot is alive: wait for a node"),
+        (Parallel(), {"a": []}, "no device is available: wait for a node"),
+        (Parallel(), {}, "no device is available: wait for a node"),
     ],
 )
 def test_a_refusal_says_what_would_fit(parallel: Parallel, alive: Alive, reason: str):
@@ -342,12 +342,12 @@ def test_a_refusal_says_what_would_fit(parallel: Parallel, alive: Alive, reason:
         ({"state_bytes": 8}, "state_bytes and slot_bytes: give both, or neither"),
         (
             {"tensor": (2, 1), "state_bytes": 9, "slot_bytes": 4},
-            "state_bytes=9 never fit: tensor=2 x pipeline=1 slots hold 8 bytes: "
+            "state_bytes=9 never fit: tensor=2 x pipeline=1 devices hold 8 bytes: "
             "allow larger degrees or set shard_data=True",
         ),
         (
             {"shard_data": True, "max_replicas": 2, "state_bytes": 9, "slot_bytes": 4},
-            "tensor=1 x pipeline=1 x max_replicas=2 slots hold 8 bytes: "
+            "tensor=1 x pipeline=1 x max_replicas=2 devices hold 8 bytes: "
             "allow larger degrees or raise max_replicas",
         ),
         ({"step_s": 3.0}, r"step_s=3\.0 is no list of rows: use step_s=\(\(pp, dp, tp, seconds\)"),

@@ -61,12 +61,11 @@ def test_one_node_stands_for_all_that_lack_memory() -> None:
     assert job_copies(PLAN, nodes).shortage == "node b and 2 more: no memory for spares"
 
 
-def test_the_job_tells_its_interval_and_the_reasons() -> None:
+def test_the_job_tells_its_interval_and_its_cost() -> None:
     nodes = nodes_with(range(4))
     nodes["a"] = replace(nodes["a"], interval=CopyInterval(20, 0.05, 2.5, 28440))
     assert job_copies(PLAN, nodes).interval == (
-        "a memory checkpoint every 20 steps: it costs 0.05s, a step takes 2.5s, and a fault is "
-        "expected every 7.9h (from a published rate and 0 recent cases)"
+        "a memory checkpoint every 20 steps: it costs 0.05s, and a step takes 2.5s"
     )
 
 

@@ -248,4 +248,4 @@ def test_a_machine_is_excluded_until_a_later_start_trains_on_it(tmp_path: Path) 
         file.write(line(Record(3.0, ev.PaceMeasured(0.5), first.state.phase, (verdict,))))
     assert [*History(str(first.path)).read().machines.values()] == ["excluded"]
     last = start(tmp_path, "last", 1100.0, step=1)
-    assert [*History(str(last.path)).read().machines.values()] == ["has ranks"]
+    assert [*History(str(last.path)).read().machines.values()] == ["active"]

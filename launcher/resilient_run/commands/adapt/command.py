@@ -225,7 +225,7 @@ def _name_plain_torchrun() -> None:
             if _OF_TORCHRUN in process.environ() and _OF_TORCHRUN not in os.environ:
                 _say_once(
                     "the program has replaced PYTHONPATH, so it runs plain torchrun: a fault ends "
-                    "it, and the options of `resilient adapt` have no effect. Add to this "
+                    "it, and `resilient adapt` has no effect. Add to this "
                     "variable instead, as in PYTHONPATH=src:$PYTHONPATH"
                 )
 

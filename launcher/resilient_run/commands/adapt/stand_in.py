@@ -45,8 +45,8 @@ def _watch_optimizers(module: Any) -> None:
     def warn() -> None:
         if os.environ.get("RANK", "0") == "0":
             say(
-                "this program trains without torchrun, so a fault ends it, and the options of "
-                "`resilient adapt` have no effect. Let it use torchrun, as with several GPUs or "
+                "this program trains without torchrun, so a fault ends it, and "
+                "`resilient adapt` has no effect. Let it use torchrun, as with several GPUs or "
                 "FORCE_TORCHRUN=1, or start its script with `resilient-run --adapt`"
             )
 

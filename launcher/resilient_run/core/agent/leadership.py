@@ -64,7 +64,7 @@ class LeaderTerms:
         session, links = self._network.session, self._network.links
         assert session is not None and session.lease is not None
         if self._options.rendezvous.has_peers:
-            self._say(f"this node leads (term {number})")
+            self._say("this node leads the job, and prints its report")
         self.leading = Leading(
             session.rendezvous,
             session.lease,

@@ -44,7 +44,7 @@ from resilient_run.core.exit_codes import SUCCESSFUL, exit_code
 from resilient_run.core.journal.lines import VERSION, Header
 from resilient_run.core.journal.warnings import NodeWarnings
 from resilient_run.core.journal.writer import JournalWriter, digest_of
-from resilient_run.core.waits import Reminder
+from resilient_run.core.waits import IMPORTING, WAITING, Reminder
 from resilient_run.core.workers.logs import Logs
 from resilient_run.core.workers.pool import PoolCallbacks, WorkerPool
 
@@ -160,7 +160,7 @@ class Agent:
         preparations = self._begin_preparations()
         is_warm = self._pool.open()
         try:
-            await self._wait_for(self._zygote.watch_imports(is_warm), is_warm)
+            await self._wait_for(self._zygote.watch_imports(is_warm), is_warm, IMPORTING)
             for what, task in preparations:
                 await self._wait_for(what, task)
             await self._join()
@@ -211,10 +211,10 @@ class Agent:
         others = (one for one in found if not one.comes_first)
         return first + [(one.what, asyncio.create_task(run_next(one))) for one in others]
 
-    async def _wait_for(self, what: str, future: asyncio.Future[Any]) -> None:
-        """Wait until a future or this node is done. For `what`, see `Reminder`."""
+    async def _wait_for(self, what: str, future: asyncio.Future[Any], line: str = WAITING) -> None:
+        """Wait until a future or this node is done. For `what` and `line`, see `Reminder`."""
         if not self._pump.is_done:
-            self._reminder.begin(what)
+            self._reminder.begin(what, line)
             await asyncio.wait([future, self._pump.done], return_when=asyncio.FIRST_COMPLETED)
 
     async def _join(self) -> None:
@@ -281,8 +281,8 @@ class Agent:
         state = self._pump.state
         if before.waits_s is None and state.waits_s is not None and state.plans.published:
             self._output.say(
-                "this node has no lease, so its ranks do not train: waits for the rendezvous, for "
-                f"{state.config.give_up_s:g} s at most"
+                "this node has lost contact with the rendezvous, so its ranks do not train. It "
+                f"tries to rejoin for up to {state.config.give_up_s:g} s"
             )
         for service in self.services:
             service.on_decision(event, now_s)

@@ -22,7 +22,7 @@ from resilient_run.core.workers.process import ZygoteChannel
 from resilient_run.core.zygote.zygote import AlwaysKillGroup
 
 FIRST_DELAY_S, MAX_DELAY_S = 1.0, 30.0
-ZYGOTE = "the zygote (the process that workers are forked from)"
+ZYGOTE = "the process that starts the workers"
 LOST_ZYGOTE = f"{ZYGOTE} has ended, or is stopped"
 
 
@@ -53,7 +53,7 @@ class ZygoteKeeper:
         self._watch: asyncio.Task[None] | None = None
 
     def watch_imports(self, is_warm: asyncio.Future[None]) -> str:
-        """Give up the first zygote if it gets stuck in its imports. Return the name of the wait."""
+        """Give up the first zygote if it gets stuck in its imports. Return their names."""
         modules = ", ".join(("torch", *self._options.launch.preload))
 
         async def watch() -> None:
@@ -63,7 +63,7 @@ class ZygoteKeeper:
 
         task = self._watch = asyncio.create_task(watch())
         is_warm.add_done_callback(lambda _: task.cancel())
-        return f"{ZYGOTE} to import {modules}"
+        return modules
 
     def replace(self) -> None:
         """Replace the zygote, whose workers end with it. End this node if that is not possible."""

@@ -93,7 +93,7 @@ def _send_once(memory: NodeMemory, checkpoint: Image, connection: socket.socket)
         checksum = _checksum(chunk, checksum)
         connection.sendall(chunk)
     if checkpoint not in memory.unsent():
-        raise ConnectionError("a rank may have written to the slot during the transfer")
+        raise ConnectionError("a rank may have overwritten the checkpoint during the transfer")
     connection.sendall(checksum.to_bytes(4, "big"))
     return _read(connection, 1) == _STORED
 
@@ -128,7 +128,7 @@ class PeerReceiver:
         sent, frozen = _unpack(entry)
         generation = sent.label.generation
         if generation != memory.generation:
-            raise ConnectionError("the checkpoint does not belong to this generation")
+            raise ConnectionError("the checkpoint is from before the last recovery")
         pair = slots_of(sent.slot // SLOTS_PER_SHARD).received
         with self._lock:
             self._owners[pair] = connection

@@ -104,6 +104,7 @@ def settings(options: AgentOptions, run_directory: str, memory_fd: int) -> start
         new_processes=options.new_processes or options.adapt,
         adapts=options.adapt,
         has_restart_arguments=bool(options.launch.restart_arguments),
+        has_checkpoint_dir=options.config.is_durable,
         program_runner=options.program_runner,
         resizing_option=_resizing_option(options),
         max_nodes=options.config.max_nodes,

@@ -123,7 +123,7 @@ class WorkerPool:
         self.num_entered = 0
         self.network_variables: Mapping[str, str] = {}
         self.unfit_slots: set[int] = set()
-        self._trains_on: wire.TrainsOn | None = None
+        self.device_description = ""  # see `wire.TrainsOn`
         self._errors: dict[Worker, tuple[str, str]] = {}  # types and lines, in this generation
         self._needed_bytes: dict[int, int] = {}  # by rank
         self._aborted_generation = -1
@@ -442,9 +442,8 @@ class WorkerPool:
                 self._callbacks.feed(nm.WorkerSignalled(process.worker))
             case wire.HandlesStop():
                 self._callbacks.feed(nm.ScriptHandles(message.signums))
-            case wire.TrainsOn() if message != self._trains_on:
-                self._trains_on = message
-                self._callbacks.say(f"training on {message.description}")
+            case wire.TrainsOn():
+                self.device_description = message.description
             case wire.CollectiveFound():
                 process.collective = message.name
             case wire.NetworkVariables():

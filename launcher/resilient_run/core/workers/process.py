@@ -294,7 +294,7 @@ class ZygoteChannel:
         except OSError as error:
             raise ConnectionError(str(error)) from error
         if not data:
-            raise ConnectionError("the zygote has ended")
+            raise ConnectionError("the process that starts the workers has ended")
         if flags & socket.MSG_CTRUNC:
             raise OSError(errno.EMFILE, "no file descriptor is left for a new worker")
         return zg.decode_reply(data), fds
@@ -315,6 +315,6 @@ class ZygoteChannel:
             if poll.poll(1000 * END_TIMEOUT_S):
                 os.waitpid(self.pid, 0)
             else:  # a file system or a driver blocks it
-                write(f"resilient-run: the zygote (process {self.pid}) does not end after SIGKILL")
+                write(f"resilient-run: its helper process {self.pid} does not end after SIGKILL")
         finally:
             os.close(pidfd)

@@ -172,7 +172,7 @@ def note_unhealthy(draft: DecisionDraft, event: HealthCheckFailed) -> None:
     if has_rank and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
         # A bad device may never reach the safe point, so the pause has a time limit.
         leave = pause_soon if draft.state.phase is Phase.RUNNING else abort
-        leave(draft, f"slot {event.slot} is excluded: {event.note}")
+        leave(draft, f"device {event.slot} is excluded: {event.note}")
 
 
 def note_healthy(draft: DecisionDraft, event: HealthRestored) -> None:
@@ -180,4 +180,4 @@ def note_healthy(draft: DecisionDraft, event: HealthRestored) -> None:
     if draft.state.records.defect_of(event.slot) == UNHEALTHY:
         draft.set(records=draft.state.records.with_defect([event.slot], None))
         if event.slot not in draft.state.excluded:
-            draft.why(f"slot {event.slot} passes its health check again")
+            draft.why(f"device {event.slot} passes its health check again")

@@ -35,7 +35,7 @@ PATIENCE_S, PATIENCE_OF_ALL_S = 5.0, 60.0
 """The time before the first trial, if only some nodes fail, and if all do."""
 AGE_FACTOR = 4
 """A trial is expensive, so it is repeated only when the outage has become this many times older."""
-SCOUTED = "it has only tried the preamble"
+SCOUTED = "it has only tested the code before the train function"
 
 _SYMPTOM = 0, "outage", ""
 

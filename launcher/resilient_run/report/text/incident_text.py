@@ -88,11 +88,14 @@ def remedy_text(incident: Incident, summary: Summary) -> str:
         return "none, the job trained on"
     if not incident.has_ended and (summary.outcome is not None or stops[-1].world_size is None):
         return "none, the job has ended" if summary.outcome else "none so far; not ended"
-    words = [", then ".join(dict.fromkeys(map(_change_text, stops)))]
+    changes = dict.fromkeys(map(_change_text, stops))
+    words = [", then ".join(changes)]
     redone = [stop for stop in stops if stop.num_redone]
     if redone:
         steps = counted(sum(stop.num_redone for stop in redone), "step")
-        words.append(f"{steps} repeated, from step {redone[0].resume_step} on")
+        is_named = _resume_text(redone[0]) in changes
+        since = "" if is_named else f", from step {redone[0].resume_step} on"
+        words.append(f"{steps} repeated{since}")
     size = stops[-1].world_size
     if size is not None and size != stops[0].old_world_size:
         words.append(f"the job continued with {counted(size, 'rank')}")
@@ -110,7 +113,13 @@ def _change_text(stop: Standstill) -> str:
         return f"{first_names(stop.left or stop.came)} {'gave up' if stop.left else 'got'} ranks"
     if isinstance(stop, Recovery) and stop.is_renewed:
         return f"rank {stop.causes[0].rank} got a new process"
-    return "the ranks began a new generation"
+    return _resume_text(stop)
+
+
+def _resume_text(stop: Standstill) -> str:
+    if stop.num_redone:
+        return f"rolled back to step {stop.resume_step}"
+    return f"continued from step {stop.step}"
 
 
 def details(incident: Incident) -> list[str]:

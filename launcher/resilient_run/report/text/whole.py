@@ -95,6 +95,19 @@ def summary_text(summary: Summary, checkpoint_dir: str = "", *, with_traceback: 
     return printable("\n".join(line.replace("\n", "\n  ") for line in lines))
 
 
+def is_uneventful(summary: Summary) -> bool:
+    """Return whether the training has finished, and nothing has gone wrong on any machine."""
+    has_findings = summary.health or summary.num_excluded or summary.num_spare_deaths
+    return summary.outcome is Outcome.DONE and not (has_findings or incidents_of(summary))
+
+
+def summary_line(summary: Summary, journal: str, checkpoint_dir: str) -> str:
+    """Return the short form of the report of an uneventful training."""
+    warnings = [counted(len(summary.warnings), "warning")] if summary.warnings else []
+    tail = _tail(summary, checkpoint_dir)
+    return "; ".join([_head(summary), *warnings, f"journal: {journal}", *tail])
+
+
 def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[str]:
     if summary.outcome in (Outcome.MISCONFIGURED, Outcome.UNREADABLE):
         return [_head(summary), *_warning_lines(summary)]  # the head says what to change
@@ -330,7 +343,7 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         lines.append(f"latest step in the bucket: {summary.bucket_step}")
     if summary.num_excluded:
         lines.append(
-            f"{counted(summary.num_excluded, 'slot')} excluded: check the hardware with "
+            f"{counted(summary.num_excluded, 'device')} excluded: check the hardware with "
             "`dcgmi diag -r 3`"
         )
     if summary.num_spare_deaths:

@@ -48,18 +48,19 @@ def look(waived: set[str]) -> None:
     # The train function removes the handover.
     settings = startup.read_settings()
     if settings.has_no_trainer:
+        unused = ", and writes nothing to --checkpoint-dir" * settings.has_checkpoint_dir
         warn(
             "no trainer",
-            "--adapt has found no Trainer of Hugging Face or Lightning, and has no effect from now "
-            "on. So this job only restarts (see --restart-args), and --checkpoint-dir and --inject "
-            "have no effect either. To keep the steps, convert the loop with @resilient.train",
+            "--adapt has found no Trainer of Hugging Face or Lightning, so the script runs "
+            f"unmodified. The job cannot continue from memory{unused}. To keep the steps, convert "
+            "the loop with @resilient.train",
         )
-    elif startup.HANDOVER in os.environ and not settings.has_restart_arguments:
+    elif startup.HANDOVER in os.environ and _expects_checkpoints(settings):
         warn(
             "no train function",
-            "an optimizer steps outside of a train function, so this job only restarts (see "
-            "--restart-args), and --checkpoint-dir and --inject have no effect on these steps. For "
-            "the Trainer of Hugging Face or Lightning, add --adapt. Otherwise use @resilient.train",
+            "an optimizer steps outside of a train function, so the job writes nothing of these "
+            "steps to --checkpoint-dir. For the Trainer of Hugging Face or Lightning, add --adapt. "
+            "Otherwise convert the loop with @resilient.train",
         )
     state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
     if (
@@ -68,6 +69,10 @@ def look(waived: set[str]) -> None:
         # The first process reads all files, because the clock of a file server may be ahead.
         is_later = preamble.is_late or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         _refuse_unread_settings(used, waived, settings.began_unix_s if is_later else math.inf)
+
+
+def _expects_checkpoints(settings: startup.WorkerSettings) -> bool:
+    return settings.has_checkpoint_dir and not settings.has_restart_arguments
 
 
 def _refuse_unread_settings(used: dict[str, object], waived: set[str], until_unix_s: float) -> None:

@@ -129,7 +129,7 @@ def advice_on_depth(parallel: Parallel, num_slots: Mapping[str, int]) -> str:
         return ""
     return (
         f"a pipeline of {depth} stages would be about {gain - 1:.0%} faster on the remaining "
-        f"slots. If the model can be divided so, write pipeline={more}"
+        f"devices. If the model can be divided so, write pipeline={more}"
     )
 
 
@@ -233,13 +233,13 @@ def _why_none(parallel: Parallel, sizes: Mapping[int, int]) -> str:
     fit."""
     fullest = max(sizes, default=0)
     if not fullest:
-        return "no layout fits: no slot is alive: wait for a node"
+        return "no layout fits: no device is available: wait for a node"
     if parallel.listed:
         smallest = min((series.first for series in parallel.listed), key=attrgetter("world_size"))
         limit = f", min_world_size is {parallel.min_world_size}" * (parallel.min_world_size > 1)
         return (
             f"no layout fits: the smallest mesh of the script is {smallest}{limit}, and the job "
-            f"has {_groups(_num_groups(sizes, 1), 1)}: allow another mesh, or wait for more slots"
+            f"has {_groups(_num_groups(sizes, 1), 1)}: allow another mesh, or wait for more devices"
         )
     lacking: list[tuple[int, int, int, int]] = []
     for pp, tp in _pairs(parallel):
@@ -248,10 +248,10 @@ def _why_none(parallel: Parallel, sizes: Mapping[int, int]) -> str:
             missing = (pp * least - _num_groups(sizes, tp)) * tp
             lacking.append((missing, pp, least, tp))
     missing, pp, least, tp = min(lacking)
-    wait = f"wait for {missing} more slot{'s' * (missing > 1)}"
+    wait = f"wait for {missing} more device{'s' * (missing > 1)}"
     if tp > fullest:
         named = parallel.tensor if tp == min(parallel.tensor) else tp
-        need = f"tensor={named} needs {tp} slots on one node, and the fullest has {fullest}"
+        need = f"tensor={named} needs {tp} devices on one node, and the fullest has {fullest}"
         wait = "wait for a node"
     else:
         need = f"pp={pp} x dp={least} x tp={tp} needs {_groups(pp * least, tp)}"
@@ -263,8 +263,8 @@ def _why_none(parallel: Parallel, sizes: Mapping[int, int]) -> str:
 
 def _groups(number: int, tp: int) -> str:
     if tp == 1:
-        return f"{number} slot{'s' * (number > 1)}"
-    return f"{number} group{'s' * (number > 1)} of {tp} slots, each on one node"
+        return f"{number} device{'s' * (number > 1)}"
+    return f"{number} group{'s' * (number > 1)} of {tp} devices, each on one node"
 
 
 def _limits(parallel: Parallel) -> str:

@@ -37,7 +37,7 @@ class MeshLayout:
 
     def __post_init__(self) -> None:
         if len(self.slots) != self.pp * self.dp * self.tp:
-            raise ValueError(f"a mesh {tuple(self.mesh)} with {len(self.slots)} slots")
+            raise ValueError(f"a mesh {tuple(self.mesh)} with {len(self.slots)} devices")
 
     @property
     def mesh(self) -> Mesh:

@@ -188,7 +188,7 @@ class Parallel:
             if self.state_bytes > each * self.slot_bytes:
                 remedy = "raise max_replicas" if self.shard_data else "set shard_data=True"
                 raise ConfigError(
-                    f"state_bytes={self.state_bytes} never fit: {name} slots hold "
+                    f"state_bytes={self.state_bytes} never fit: {name} devices hold "
                     f"{each * self.slot_bytes} bytes: allow larger degrees or {remedy}"
                 )
         if most is not None and self.min_world_size > shards * most:

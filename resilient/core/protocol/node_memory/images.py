@@ -285,7 +285,7 @@ class NodeMemory(RegionFiles):
         """Fill a buffer from a slot. Raise OSError if the slot is too short."""
         fd, offset = self.place_of(slot, start)
         if os.preadv(fd, [buffer], offset) != len(buffer):
-            raise OSError("the slot is too short")
+            raise OSError("the buffer is too short")
 
     def write_bytes(self, slot: int, start: int, data: memoryview) -> None:
         """Write to a slot, which grows if necessary. Raise OSError if there is no memory."""
@@ -293,7 +293,7 @@ class NodeMemory(RegionFiles):
         fd, offset = self.place_of(slot, start)
         with self._growing(slot, end):
             if end > self.REGION_BYTES or os.pwrite(fd, data, offset) != len(data):
-                raise OSError("the slot cannot grow")
+                raise OSError("the buffer cannot grow")
 
     def free_except(self, used: Collection[int]) -> None:
         """Free all other slots of shards, because the node has no use for them any more."""

@@ -177,7 +177,7 @@ class LooseImages:
                 if is_empty(slot):
                     return claim
                 os.close(claim.fd)
-        raise OSError(errno.ENOSPC, "all slots in the memory of this node are in use")
+        raise OSError(errno.ENOSPC, "all buffers in the memory of this node are in use")
 
     @contextmanager
     def _admitting(self) -> Iterator[bool]:

@@ -81,7 +81,7 @@ class CopySlots:
             self._unmap([slot])
             num_clears = self._memory.num_clears(slot)
             if (taken_bytes := self._memory.ledger.taken_bytes(slot)) < num_bytes:
-                raise OSError("the slot is too small")
+                raise OSError("the buffer is too small")
             self._mapped[slot] = MappedSlot(self._memory.map(slot, taken_bytes), num_clears)
         return self._mapped[slot]
 

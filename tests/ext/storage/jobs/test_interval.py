@@ -47,7 +47,7 @@ def test_the_steps_that_are_written(launch, tmp_path, options, arguments, num_ra
     run = launch(*options, script=SCRIPT, arguments=arguments.split(), num_ranks=num_ranks).wait()
     assert run.code == 0 and not run.missed, run.text()
     assert sorted(steps_in(directory)) == expected, run.text()
-    assert "will save nothing" not in (run.out / "err.txt").read_text()
+    assert "progress is lost" not in (run.out / "err.txt").read_text()
 
 
 @pytest.mark.parametrize("every", ["1", slow("1ms")])
@@ -93,5 +93,5 @@ def test_the_status_has_the_interval_and_the_time_of_the_writer(launch, tmp_path
 def test_a_job_without_a_directory_says_once_that_a_stop_saves_nothing(launch):
     job = at_gate(launch, "--inject=kill:rank=0,step=3", num_ranks=2)
     said = job.out / "err.txt"
-    job.wait_until(lambda: "will save nothing" in said.read_text(), "the warning")
-    assert open_gate(job).code == 0 and said.read_text().count("will save nothing") == 1
+    job.wait_until(lambda: "progress is lost" in said.read_text(), "the warning")
+    assert open_gate(job).code == 0 and said.read_text().count("progress is lost") == 1

@@ -9,7 +9,7 @@ import pytest
 from resilient.core import extensions
 from resilient.errors import ConfigError
 from resilient_run.commands import run
-from resilient_run.options import OPTIONS
+from resilient_run.options import OPTIONS, help_text
 
 NAMES = [option.name for option in OPTIONS]
 
@@ -36,6 +36,12 @@ def test_help_shows_the_common_options_and_help_all_shows_all(
     assert len(common) < 15 and {"--adapt", "--max-restarts", "--hang-timeout"} <= set(common)
     assert shown_by("-h") == shown_by("--help")
     assert shown_by("--help-all") == NAMES
+
+
+def test_the_help_begins_with_the_three_ways_of_running() -> None:
+    ways = re.findall(r"^\d\. .*?train\.py$", help_text(shows_all=False), re.MULTILINE | re.DOTALL)
+    for way, needed in zip(ways, ("--restart-args", "--adapt", "@resilient.train"), strict=True):
+        assert needed in way
 
 
 def test_the_help_does_not_wait_for_the_import_of_torch() -> None:

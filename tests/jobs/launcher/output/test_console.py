@@ -129,7 +129,7 @@ def test_a_recovery_names_its_fault_once_and_has_the_time_of_the_report(
     console.tell(job.state, ev.TimePassed(), waits, 4.0, 0)
     console.close()
     assert capfd.readouterr().err.replace("resilient-run: ", "").splitlines() == [
-        "a stop will save nothing, because the job has no --checkpoint-dir",
+        "without --checkpoint-dir, progress is lost if the job stops",
         "step 0: rank 1 died (SIGKILL)",
         f"2 ranks continue from step {int(not is_noticed_by_a_peer)} (from the memory of rank 0)",
         "recovered in 600 ms",

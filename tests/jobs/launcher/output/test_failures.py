@@ -157,8 +157,6 @@ def test_the_last_lines_of_a_failed_job(launch: Launcher, name: str) -> None:
     run = launch("--nproc-per-node", 2, *failure.options, "script.py")
     assert run.wait() == failure.exit_code, run.stderr
     last = run.stderr.splitlines()
-    if "@resilient.train" not in text:  # such a job warns that it only restarts
-        assert last.pop(-2).startswith("resilient-run: 1 warning: see `resilient report`")
     what, place, _, remedy, journal = last[-5:]
     assert re.search(r"FAILED (after|at) ", what), run.stderr
     assert re.sub(r":\d+\)|\d+ s\b", _hide, what).endswith(failure.what), what

@@ -69,11 +69,11 @@ def test_a_slow_import_and_an_unmodified_script_may_take_any_time(launch: Launch
     launch.script("import time\ntime.sleep(1)\nprint('the script runs')")
     launch.script("import os\nwhile not os.path.exists('go'): pass", "works.py")
     run = launch("--start-timeout=1", "--preload=works", "script.py")
-    what = "the zygote (the process that workers are forked from) to import torch, works"
-    wait_reminded(run, what, after_s=1.6)
+    line = "resilient-run: still importing torch, works after"
+    wait_until(lambda: f"{line} 1.6 s" in run.stderr, line, run._seen)
     (launch.base / "go").touch()
     assert run.wait() == 0 and run.stdout == "the script runs\n", run.stderr
-    assert run.stderr.count(f"after 0.4 s for {what}") == 1 and "train function" not in run.stderr
+    assert run.stderr.count(f"{line} 0.4 s") == 1 and "train function" not in run.stderr
 
 
 @pytest.mark.slow
@@ -134,7 +134,7 @@ def test_a_rendezvous_that_does_not_answer(launch: Launcher) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoint = f"--rdzv-endpoint=127.0.0.1:{silent.getsockname()[1]}"
         run = launch("--nnodes=2", "--rdzv-backend=c10d", endpoint, "script.py")
-        wait_reminded(run, "the rendezvous to give this node a lease")
+        wait_reminded(run, "the rendezvous to accept this node")
 
 
 @pytest.mark.slow

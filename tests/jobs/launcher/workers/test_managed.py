@@ -238,7 +238,7 @@ def test_the_report_knows_how_far_it_was_when_no_zygote_lasts(
     os.kill(children_of(run.pid)[0], signal.SIGKILL)
     assert run.wait() == 70
     assert "in its imports" in run.stderr, run.stderr
-    assert "\nFAILED\n  the zygote" in run.stderr, run.stderr
+    assert "\nFAILED\n  the process that starts the workers" in run.stderr, run.stderr
     assert "failed: 10 steps in" in run.stderr, run.stderr
     assert incident_rows(run.stderr)[-1].step == "10", run.stderr
 
@@ -258,7 +258,7 @@ def test_a_zygote_that_is_stopped(launch: Launcher) -> None:
     (launch.base / "go").touch()
     drained.signal(signal.SIGTERM)
     assert plain.wait() == 0, plain.stderr
-    assert "the zygote" in plain.stderr
+    assert "the process that starts the workers" in plain.stderr
     assert drained.wait() == 75, drained.stderr
 
 

@@ -416,7 +416,8 @@ def test_asked_to_stop_and_started_again(launch, launcher, unbroken, tmp_path, s
     step = run.plans()[0].resume_point.step
     assert step >= GATE, "started from the beginning"
     assert f"done: 20 steps, the last {20 - step} in " in run.stderr, run.text()
-    assert re.search(f"missing: .*journal .*step {step},", run.stderr)
+    (missing,) = History(find_journal(str(run.out / "logs"))).read().missing
+    assert f"step {step}," in missing
     text = summary_text(History(find_journal(str(gather_journals(launcher.base)))).read())
     assert text.startswith("done: 20 steps in ") and "missing" not in text, text
     (cause,) = causes_in(text)

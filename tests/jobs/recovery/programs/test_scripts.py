@@ -59,7 +59,7 @@ def test_a_loop_without_a_train_function_only_restarts_and_says_so(launch, launc
     run = launch(*options, script=script, arguments=("-x",), num_ranks=2).wait()
     assert run.code == 0 and run.stdout == "__main__ ['-x']\n" * 2, run.text()
     (line,) = re.findall("^resilient: .*", run.stderr, re.M)
-    assert "only restarts" in line and "@resilient.train" in line
+    assert "writes nothing" in line and "@resilient.train" in line
     assert run.missed and "--checkpoint-dir had no effect" in run.stderr, run.text()
 
 

@@ -66,7 +66,7 @@ def test_fewer_ranks_get_unequal_shares_of_the_same_batch(launch, plain, kind: s
 def test_the_stages_of_a_pipeline_weight_their_losses(launch, plain) -> None:
     options = "--replace=no", "--inject=kill:rank=1,step=3", "--memory-checkpoint-every=2"
     run = launch(*options, script=SCRIPT, arguments=("pipeline",), num_ranks=8).wait()
-    assert "pp 2 x dp 1 x ep 3, 1 slot idle" in run.stderr, run.text()
+    assert "pp 2 x dp 1 x ep 3, 1 device idle" in run.stderr, run.text()
     assert_weights(run, plain("experts"), ROUNDING)
 
 

@@ -405,7 +405,7 @@ class JobStore:
         last = self.published.plan.generation if self.published is not None else None
         if last is not None and generation <= last:
             raise StaleGeneration(
-                f"generation {generation} cannot follow generation {last}", generation=generation
+                f"start {generation} cannot follow start {last}", generation=generation
             )
 
     # ------------------------------------------------------------ the stream
@@ -476,9 +476,7 @@ class JobStore:
 
     def _node_of(self, lease: Lease) -> Registration:
         if not self.is_alive(lease.node, lease.incarnation):
-            raise LeaseLost(
-                f"the lease of {lease.node} (incarnation {lease.incarnation}) has ended"
-            )
+            raise LeaseLost(f"the lease of {lease.node} has ended")
         return self.nodes[lease.node]
 
     def _check_open(self) -> None:

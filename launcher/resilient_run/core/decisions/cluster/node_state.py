@@ -73,7 +73,7 @@ class NodeConfig(Struct, frozen=True):
     def check(self) -> None:
         """Raise ConfigError if a value is out of range."""
         if self.num_slots < 1:
-            raise ConfigError("a node must have at least 1 slot")
+            raise ConfigError("a node must have at least 1 rank")
         if not (self.repeat_s > 0 and self.fence_margin_s >= 0):
             raise ConfigError("the times of a node must be greater than 0 seconds")
         if not self.interrupt_timeout_s < self.orphan_timeout_s:

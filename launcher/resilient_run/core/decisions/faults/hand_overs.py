@@ -7,7 +7,7 @@ from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults.verdict import HANG, root_cause
 from resilient_run.core.decisions.members.donors import MAX_FAILED_HAND_OVERS
 
-SLOT_EXCLUDED = "its slot is excluded"
+SLOT_EXCLUDED = "its device is excluded"
 CANNOT_GIVE = "it could not hand over its state"
 
 

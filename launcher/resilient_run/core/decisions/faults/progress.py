@@ -43,7 +43,7 @@ def count_step(draft: DecisionDraft, step: int) -> None:
         if (plan := draft.state.plan) is not None:
             size = {"trained_ranks": plan.world_size, "trained_nodes": plan.num_nodes}
             draft.set(sizes=replace(draft.state.sizes, killed_ranks=0, **size))
-        draft.why(f"step {step - 1} is committed in this generation")
+        draft.why(f"step {step - 1} is complete")
         tell(draft, news.FirstStep())
 
 

@@ -114,8 +114,8 @@ def _judge_cause(state: JobState, cause: Fault | None) -> FaultVerdict:
         return FaultVerdict(
             state,
             Outcome.TRAIN_FUNCTION_FAILED,
-            f"ranks still die at step {state.committed_step}, although a slot was excluded for "
-            "this. So the cause is not the hardware, but for example too little memory",
+            f"ranks still die at step {state.committed_step}, although a device was excluded "
+            "for this. So the cause is not the hardware, but for example too little memory",
         )
     state = progress.count_attempt(counted, is_excused=needs_new_process)
     diagnosis = cause and diagnose(state, cause)

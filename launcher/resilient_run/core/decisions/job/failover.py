@@ -209,9 +209,7 @@ def _see_departures(draft: DecisionDraft, plan: Plan, nodes: set[str]) -> None:
     if nodes:
         take_ranks_away(draft, nodes)
         draft.set(records=draft.state.records.at_least(nodes, Departure.RELEASED))
-        draft.set_generation(
-            pause_reason=f"{describe_nodes(nodes)} left generation {plan.generation}"
-        )
+        draft.set_generation(pause_reason=f"{describe_nodes(nodes)} left the job")
 
 
 def _with_inherited_copies(backlog: Sequence[ev.Event]) -> tuple[ev.Event, ...]:

@@ -47,7 +47,7 @@ def abort(draft: DecisionDraft, reason: str) -> None:
         workers = tuple(sorted([*state.workers_of(inside), *donors]))
         draft.do(ev.AbortGeneration(plan.generation, workers, reason))
     draft.enter(Phase.STOPPING)
-    draft.wait(WaitKind.LEAVE, f"the ranks to leave generation {plan.generation}", timeout_s)
+    draft.wait(WaitKind.LEAVE, "the ranks to stop", timeout_s)
     is_of_stop = state.drain is not None and reason == state.drain.reason
     if inside or not (is_of_stop or state.waits_for(WaitKind.SAME_FAULT)):  # else the end says why
         draft.why(reason)
@@ -171,7 +171,7 @@ def exclude(draft: DecisionDraft, slots: Iterable[Slot]) -> None:
     for slot in slots:
         draft.set(records=draft.state.records.with_faulty([slot]))
         died = draft.state.deaths.get(slot, 0)
-        draft.do(ev.ExcludeSlot(slot, f"{died} deaths without a committed step"))
+        draft.do(ev.ExcludeSlot(slot, f"{died} deaths without a completed step"))
 
 
 def launch(draft: DecisionDraft, slot: Slot | None, node: str) -> None:

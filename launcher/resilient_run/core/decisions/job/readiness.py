@@ -22,6 +22,6 @@ def _describe(state: JobState, node: str, standby: Standby | None) -> str:
     if text := first_answer(texts):
         return text
     if standby is None:
-        why = "it leaves" if node in state.records.leaving else "all its slots are excluded"
+        why = "it leaves" if node in state.records.leaving else "all its devices are excluded"
         return f"not ready: {why}"
     return "ready" if is_ready else "not ready: its workers are starting"

@@ -213,7 +213,7 @@ def _start_workers(draft: DecisionDraft, slots: tuple[Slot, ...], *, standby: bo
         if slot not in draft.state.excluded:  # KillLate may just have excluded it
             launch(draft, slot, slot.node)
     if slots:
-        draft.why(f"starting workers for {len(slots)} slots")
+        draft.why(f"starting workers for {len(slots)} devices")
     if standby:
         staff(draft, needed=True)
 
@@ -728,7 +728,7 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
     tell(draft, news.PlanPublished(plan, last=state.plan))
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
-    draft.why(f"generation {plan.generation}: {plan.world_size} ranks{mesh} from step {point.step}")
+    draft.why(f"start {plan.generation}: {plan.world_size} ranks{mesh} from step {point.step}")
 
 
 def _hand_over(draft: DecisionDraft, plan: Plan) -> None:

@@ -145,7 +145,7 @@ def _start_if_due(draft: DecisionDraft) -> None:
     elif wait := first_answer(its.delay_restart(state, draft.now_s) for its in policies(state)):
         draft.set(wait=wait)
     elif (store := state.stores.get(state.num_restarts)) is None:
-        draft.wait(WaitKind.STORE, "the store of the first generation", None)
+        draft.wait(WaitKind.STORE, "the store at which the ranks meet", None)
     else:
         _admit_nodes(draft)
         _form(draft, store)
@@ -178,7 +178,8 @@ def _too_few_to_start(state: JobState) -> str:
     if num_nodes < min_nodes:
         return f"{num_nodes} of at least {min_nodes} nodes have joined"
     if num_slots < state.min_world_size:
-        return f"{num_slots} of at least {state.min_world_size} slots are there{waits.hint(state)}"
+        hint = waits.hint(state)
+        return f"{num_slots} of at least {state.min_world_size} devices are available{hint}"
     return ""
 
 
@@ -260,7 +261,7 @@ def _advance_stopping(draft: DecisionDraft) -> None:
 
 
 def _enforce(draft: DecisionDraft, inside: Ranks) -> None:
-    """Kill the ranks that did not leave the generation in time.
+    """Kill the ranks that did not stop in time.
 
     If these ranks have the only copies of the newest step, killing them would lose it. So they get
     more time once, unless the job must end now.
@@ -286,7 +287,7 @@ def _enforce(draft: DecisionDraft, inside: Ranks) -> None:
     else:
         kill_hung(draft, inside, why)
     wait_for_killed(draft)
-    draft.why(f"killing {count_ranks(inside)} ranks that did not leave the generation")
+    draft.why(f"killing {count_ranks(inside)} ranks that did not stop")
 
 
 def _give_up_killed(draft: DecisionDraft) -> None:
@@ -404,7 +405,9 @@ def _advance_restoring(draft: DecisionDraft) -> None:
         if not is_resharding or draft.now_s >= until_s:
             abort(draft, drain.reason)
             return
-    draft.set(wait=Wait(WaitKind.RESTORE, "the ranks to restore the state", until_s))
+    point = state.plan.resume_point
+    restore = "" if point.kind is ResumeKind.INITIAL else f" and to restore step {point.step}"
+    draft.set(wait=Wait(WaitKind.RESTORE, f"the script to finish its setup{restore}", until_s))
 
 
 def _advance_running(draft: DecisionDraft) -> None:

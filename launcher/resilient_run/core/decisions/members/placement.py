@@ -85,7 +85,7 @@ def why_no_mesh(state: JobState, chosen: Membership, coming: Iterable[Slot] = ()
         ready = (slot for slot, _ in ready_slots(state, chosen))
         found = choice.fastest(parallel, _counts([*ready, *_waited_for(state, chosen), *coming]))
         if isinstance(found, Refusal) and state.keeps_size:
-            return "the job must keep its mesh, which does not fit on the remaining slots"
+            return "the job must keep its mesh, which does not fit on the remaining devices"
         return found.reason if isinstance(found, Refusal) else ""
     return parallel.reason
 
@@ -162,7 +162,7 @@ def show(plan: Plan) -> str:
     if plan.mesh is None:
         return ""
     num_idle = len(plan.idle)
-    idle = f", {num_idle} slot{'s' * (num_idle > 1)} idle" if num_idle else ""
+    idle = f", {num_idle} device{'s' * (num_idle > 1)} idle" if num_idle else ""
     return f"{(plan.parallel or FULLY_SHARDED).axes_of(plan.mesh)}{idle}"
 
 

@@ -48,7 +48,7 @@ RETRY_S = 0.1
 
 
 def lost(lease: Lease) -> LeaseLost:
-    return LeaseLost(f"the lease of {lease.node} (incarnation {lease.incarnation}) has ended")
+    return LeaseLost(f"the lease of {lease.node} has ended")
 
 
 class Transactions:
@@ -476,6 +476,6 @@ def _gone_value(marker: etcd.KeyValue | None) -> GoneValue:
 def _check_follows(last: Published, record: Published) -> None:
     if record.plan.generation <= last.plan.generation:
         raise StaleGeneration(
-            f"generation {record.plan.generation} cannot follow generation {last.plan.generation}",
+            f"start {record.plan.generation} cannot follow start {last.plan.generation}",
             generation=record.plan.generation,
         )

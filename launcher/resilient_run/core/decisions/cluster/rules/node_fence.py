@@ -122,7 +122,7 @@ def kill_if_due(state: NodeState, event: nm.NodeEvent, now_s: float) -> Result |
         nm.CarryOut(ev.KillWorker(worker, "did not stop in time")) for worker in inside
     ]
     by_s = now_s + state.footprint.end_s(state.config.interrupt_timeout_s)
-    why = "killing workers that do not leave the generation"
+    why = "killing workers that do not stop"
     return state.with_fence(kill_s=by_s, has_killed=True), kills, why
 
 

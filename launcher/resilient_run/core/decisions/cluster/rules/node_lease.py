@@ -135,7 +135,7 @@ def on_registered(state: NodeState, event: nm.Registered, now_s: float) -> Resul
         state, more, _ = node_fence.begin_fence(state, generation, "registered anew", now_s, None)
         state = state.with_lease(fenced=False)
         effects += more
-    return state, effects, f"registered as incarnation {event.incarnation}"
+    return state, effects, f"registered with the number {event.incarnation}"
 
 
 def on_renewed(state: NodeState, event: nm.Renewed, now_s: float) -> Result:
@@ -192,10 +192,8 @@ def on_peers_silent(state: NodeState, event: nm.PeersSilent, now_s: float) -> Re
     effects: list[nm.NodeEffect] = []
     for peer in event.silent_s:
         if peer.node in verdict.expelled:  # this is repeated until the lease has ended
-            who = f"node {peer.node} (incarnation {peer.incarnation})"
-            state, said, _ = node_rules.say_once(
-                state, f"{who} cannot be reached: continuing without it"
-            )
+            line = f"node {peer.node} cannot be reached: continuing without it"
+            state, said, _ = node_rules.say_once(state, line, str(peer.incarnation))
             effects += [*said, nm.Expel(peer, state.leadership.own_term)]
     return state, effects, ""
 

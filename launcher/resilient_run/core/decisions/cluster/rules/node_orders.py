@@ -48,7 +48,7 @@ def on_published(state: NodeState, change: PlanPart, now_s: float) -> Result:
         # one.
         was_fenced = state.lease.fenced
         state, more, _ = node_fence.begin_fence(
-            state, older, "a newer generation has begun", now_s, None
+            state, older, "the job has continued without them", now_s, None
         )
         state = state.with_lease(fenced=was_fenced)
         effects += more
@@ -71,7 +71,7 @@ def enter_if_due(state: NodeState, now_s: float) -> Result:
     if not (node_rules.own_members(state) or _donors(state)) or not state.plans.is_meant:
         return state, [], "stands by"
     if not node_rules.may_enter(state, now_s) or state.lease.fenced:
-        return state, [], "no lease: enters no generation"
+        return state, [], "no lease: starts no ranks"
     workers = dict(state.inventory.workers)
     for member in plan.members:
         known = workers.get(member.worker)
@@ -83,7 +83,7 @@ def enter_if_due(state: NodeState, now_s: float) -> Result:
     state = state.with_reentry(workers_before=state.inventory.workers, entered_s=now_s)
     state = state.with_inventory(workers=workers).with_plans(entered=plan.generation)
     enter = nm.EnterGeneration(plan, state.reentry.enters_once or plan.in_new_processes)
-    return state, [enter], f"generation {plan.generation}"
+    return state, [enter], f"start {plan.generation} of the ranks"
 
 
 def _donors(state: NodeState) -> list[Worker]:

@@ -66,11 +66,11 @@ def is_alone(state: NodeState) -> bool:
     return plan is None or plan.num_nodes == int(plan.own is not None)
 
 
-def say_once(state: NodeState, text: str) -> Result:
-    """Print the line, unless the user has it already."""
-    if text in state.said:
+def say_once(state: NodeState, text: str, occasion: str = "") -> Result:
+    """Print the line, unless the user has already got it on this occasion."""
+    if text + occasion in state.said:
         return state, [], text
-    return replace(state, said=state.said | {text}), [nm.Say(text)], text
+    return replace(state, said=state.said | {text + occasion}), [nm.Say(text)], text
 
 
 def end_agent(state: NodeState, end: nm.End) -> Result:

@@ -65,7 +65,7 @@ def on_interrupted(draft: DecisionDraft, event: ev.WorkerInterrupted, who: Repor
     left = note_leaving(draft, event, who, Status.READY)
     if left and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
         reason = draft.state.generation.pause_reason
-        abort(draft, reason or f"worker {event.worker} has left its generation")
+        abort(draft, reason or f"worker {event.worker} has stopped training")
 
 
 def on_failed(draft: DecisionDraft, event: ev.WorkerFailed) -> None:

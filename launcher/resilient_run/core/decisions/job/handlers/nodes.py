@@ -111,7 +111,7 @@ def on_node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     draft.cannot_train(ranks & ~inside)
     draft.set(roster=replace(roster, lost=roster.lost & ~ranks))
     draft.mark([node], is_unreachable=False)
-    draft.why(f"node {node} joined with {event.num_slots} slots")
+    draft.why(f"node {node} joined with {event.num_slots} devices")
     tell(draft, event)
     if draft.state.phase is Phase.FORMING and draft.state.plan is None:
         if first and not draft.state.stores:
