@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
@@ -27,7 +27,9 @@ from resilient_run.core.journal.lines import GaveUp, Record, StepSeen, TookOver
 from resilient_run.report import features
 from resilient_run.report.attempts import ScriptAttempt, resumed_step
 from resilient_run.report.journal import Journal
+from resilient_run.report.machine_log import MachineLog
 from resilient_run.report.pace import PaceMarks
+from resilient_run.report.slowdowns import SlowdownLog
 from resilient_run.report.standstills import (
     OpenStandstill,
     RecoveryFaults,
@@ -40,8 +42,6 @@ from resilient_run.report.summary import (
     Generation,
     MeshUse,
     Recovery,
-    Site,
-    SlowPeriod,
     Standstill,
     Summary,
     time_of_day,
@@ -72,8 +72,7 @@ class Summarizer:
         self.open: OpenStandstill | None = None
         self.recoveries: list[Recovery] = []
         self.scale_ups: list[Standstill] = []
-        self.slowdowns: list[SlowPeriod] = []
-        self.lost_share = 0.0  # of the time, by the newest slowdown
+        self.slowdowns = SlowdownLog()
         self.num_steps = 0
         self.step = 0  # lower than `num_steps` while steps are repeated
         self.usual_step_s: float | None = None
@@ -83,7 +82,6 @@ class Summarizer:
         self.durable_step: int | None = None
         self.doubted_step = 0  # see `Durable`
         self.bucket_step: int | None = None
-        self.health: dict[str, None] = {}  # in order, each once
         self.warnings: dict[str, str] = {}  # by kind
         self.state_bytes = 0
         self.services: dict[str, dict[str, features.services.ServiceUse]] = {}  # by name and source
@@ -101,11 +99,7 @@ class Summarizer:
         self.last_step: int | None = None  # of the last start if it is certain, until a plan
         self.stepped_s: float | None = None  # when the newest step was committed, if known
         self.pace = PaceMarks()
-        self.sites: dict[str, Site] = {}  # by node
-        self.present: set[str] = set()
-        self.barred: set[Site] = set()
-        self.judged: set[str] = set()  # the nodes that this start has excluded
-        self.asked: dict[str, str] = {}  # why these nodes should leave
+        self.machines = MachineLog()
         self.doubts_links = False  # the next pause searches for a slow link
         self.gaps: list[tuple[str, float, str]] = []  # the words before and after a time
         self.launched_s: float | None = None  # when the script was first started
@@ -135,10 +129,8 @@ class Summarizer:
         self.last_step = self.num_steps if self.outcome in (Outcome.DONE, Outcome.DRAINED) else None
         self.num_starts, self.generation, self.num_steps = self.num_starts + 1, -1, 0
         self.durable_step, self.doubted_step, self.skips = None, 0, []
-        machines = self._machines()
-        self.killed, self.excluded, self.present, self.asked = set(), set(), set(), {}
-        self.barred -= {site for site, state in machines.items() if state != "excluded"}
-        self.phase, self.judged = "", set()
+        self.killed, self.excluded, self.phase = set(), set(), ""
+        self.machines.begin_start(self._ranked)
         self._forget_end()
 
     def _why_ended(self) -> str:
@@ -228,7 +220,7 @@ class Summarizer:
         return fault.rank is not None and not is_ordered
 
     def _begin(self, now_s: float) -> OpenStandstill:
-        self._count_slowdown(now_s)
+        self.slowdowns.count(now_s)
         self.open = OpenStandstill(
             now_s,
             step=self.step,
@@ -257,56 +249,29 @@ class Summarizer:
         pauses = any(isinstance(effect, ev.PauseGeneration) for effect in record.effects)
         match event:
             case ev.NodeJoined():
-                self._join(event)
+                self.machines.join(event)
             case ev.NodeLeft() if self.ended_s is None:
-                self.present.discard(event.node)
+                self.machines.present.discard(event.node)
             case ev.DrainRequested(node=node) | ev.ReleaseRequested(name=node) if node:
                 if pauses:
-                    self.asked[node] = record.reason.partition("; ")[0]
+                    self.machines.asked[node] = record.reason.partition("; ")[0]
             case ev.StacksRead() if self.open is not None:
                 self.open.attempts[-1].stacks += event.stacks
             case features.machines.LinksDoubted():
                 self.doubts_links |= pauses
-            case features.machines.WorkerSlow() if self.lost_share or (
-                pauses and self._is_slow(record.now_s)
+            case features.machines.WorkerSlow() if self.slowdowns.lost_share or (
+                pauses and self.slowdowns.lasts_until(record.now_s)
             ):
-                sites = self._sites_of([event.worker.node], *self.slowdowns[-1].sites)
-                self.slowdowns[-1] = replace(self.slowdowns[-1], sites=sites)
-
-    def _note_health(self, event: features.machines.HealthNoted) -> None:
-        slot = "" if event.slot is None else f", local rank {event.slot}"
-        found = event.text.removeprefix(f"{event.name}: ")
-        text = f"node {event.node}{slot} ({event.name}): {found}"
-        self.health.pop(f"no rank may run on {text}", None)  # it may be distrusted now
-        what = "warning for" if event.verdict == "warn" else "no rank may run on"
-        self.health[f"{what} {text}"] = None
-
-    def _is_slow(self, now_s: float) -> bool:
-        return bool(self.slowdowns) and self.slowdowns[-1].until_s >= now_s
-
-    def _join(self, joined: ev.NodeJoined) -> None:
-        machine = features.machines.JoinedMachine.of(joined).machine
-        self.sites[joined.node] = Site(joined.node, machine.name if machine else "")
-        self.present.add(joined.node)
-        if not joined.workers:  # a new agent
-            self.asked.pop(joined.node, None)
-
-    def _sites_of(self, nodes: Iterable[str], *known: Site) -> tuple[Site, ...]:
-        return tuple(sorted({*known, *(self.sites.get(node, Site(node)) for node in nodes)}))
+                self.slowdowns.blame(self.machines.sites_of([event.worker.node]))
 
     def _note_remedy(self, effect: ev.Effect) -> None:
         """Note a verdict on a node, or something else that the job does in a standstill."""
-        stop = self.open or OpenStandstill(
-            0.0, 0, 0, 0, None, []
-        )  # without one, only the verdict counts
+        if (stop := self.open) is None:
+            return
         match effect:
             case features.machines.JudgeNode(node, features.machines.NodeStanding.READMITTED):
-                self.barred.difference_update(self._sites_of([node]))
                 stop.blamed.discard(node)
-            case features.machines.JudgeNode(node, standing):
-                if standing is features.machines.NodeStanding.EXCLUDED:
-                    self.barred.update(self._sites_of([node]))
-                    self.judged.add(node)
+            case features.machines.JudgeNode(node):
                 plans = filter(None, (attempt.plan for attempt in stop.attempts))
                 if any(node in plan.nodes for plan in plans):
                     stop.blamed.add(node)
@@ -319,13 +284,9 @@ class Summarizer:
             case features.nan.SkipSteps():  # the reason has a line of its own
                 stop.notes.append(f"the job has left out {describe_steps(effect.steps)}")
 
-    def _machines(self) -> dict[Site, str]:
-        ranked = self.plan.nodes if self.plan is not None else ()
-        states = {
-            self.sites[node]: "active" if node in ranked else "standby" for node in self.present
-        }
-        repaired = {self.sites[node] for node in self.present.intersection(ranked) - self.judged}
-        return states | dict.fromkeys(self.barred - repaired, "excluded")
+    @property
+    def _ranked(self) -> Collection[str]:
+        return self.plan.nodes if self.plan is not None else ()
 
     # ------------------------------------------------------------ progress
 
@@ -355,42 +316,19 @@ class Summarizer:
             case ev.PaceMeasured():
                 self.usual_step_s = event.usual_step_s
             case features.machines.PaceChanged() if self.open is None and self.ended_s is None:
-                self._note_pace(event, record.now_s)
+                # The time before the first step of this generation is lost already.
+                first_s = self.first_step[0] if self.first_step else 0.0
+                self.slowdowns.note_pace(event, max(record.now_s - event.age_s, first_s))
             case ev.DrainRequested():
                 self.drained_by = None if event.reason else event.signum
             case features.machines.WorkerSlow():
-                self.health[event.note] = None
+                self.machines.health[event.note] = None
             case features.machines.HealthNoted():
-                self._note_health(event)
+                self.machines.note_health(event)
 
     def _note_inherited_skips(self, event: ev.WorkerRestored) -> None:
         steps = features.nan.InheritedSkips.of(event).inherited or ()
         self._note_skips(steps, "an earlier start has decided this")
-
-    def _note_pace(self, event: features.machines.PaceChanged, now_s: float) -> None:
-        """Begin, change or end a slowdown. Only the time since the first step of this generation
-        counts, because the time before is lost already."""
-        since_s = max(now_s - event.age_s, self.first_step[0] if self.first_step else 0.0)
-        self._count_slowdown(since_s)
-        if event.cause:
-            slowdown = SlowPeriod(
-                event.step,
-                event.cause,
-                step_s=event.step_s,
-                expected_s=event.expected_s,
-                began_s=since_s,
-                until_s=since_s,
-            )
-            self.slowdowns.append(slowdown)
-        if self.slowdowns and event.step_s > event.expected_s:
-            self.slowdowns[-1] = self.slowdowns[-1].continued(since_s, 0.0)
-            self.lost_share = 1 - event.expected_s / event.step_s
-
-    def _count_slowdown(self, until_s: float) -> None:
-        """Count the newest slowdown until its pace has ended."""
-        if self.lost_share:
-            self.slowdowns[-1] = self.slowdowns[-1].continued(until_s, self.lost_share)
-        self.lost_share = 0.0
 
     def _note_services(self, event: features.services.ServicesUsed) -> None:
         for name, use in event.uses:
@@ -403,19 +341,19 @@ class Summarizer:
         inputs, is_first = event.inputs, self.entered_s is None
         self.usual_step_s = inputs.usual_step_s or self.usual_step_s
         self.took_over_s = now_s
-        self._count_slowdown(now_s)  # the new leader does not know of it
+        self.slowdowns.count(now_s)  # the new leader does not know of it
         if self.ended_s is not None and inputs.ended is None:  # only the last leader has ended
             self._reopen()
             self._forget_end()
         plan = inputs.published.plan if inputs.published else None
         # Before the first plan, any record of this start has told of a node.
-        if self.generation < plan.generation if plan else not self.present:
+        if self.generation < plan.generation if plan else not self.machines.present:
             who = f"node {event.predecessor}" if event.predecessor else "the node"
             lost = ". So incidents before this time may be missing, or wrong"
             self.gaps.append((f"the journal of {who} that led until ", now_s, lost))
         if plan is not None and (is_first or self.generation < plan.generation):
             self._enter(plan, now_s)
-        self.present = set()
+        self.machines.present = set()
         archive = inputs.published.archive if inputs.published else None
         announced = features.update_history.AnnouncedUpdates.of(inputs).announced or ()
         newest = features.update_history.CodeHistory.of(archive).newest if archive else None
@@ -423,7 +361,7 @@ class Summarizer:
         for update in sorted(known, key=lambda update: update.revision):
             self.updates[update.token] = update
         for joined in inputs.inventories:
-            self._join(joined)
+            self.machines.join(joined)
             self.managed |= joined.managed
             self._reach(max((report.step for report in joined.workers), default=0))
         if is_first:  # the earlier steps are not within the time of this journal
@@ -490,14 +428,11 @@ class Summarizer:
                 self.excluded.add(effect.slot)
                 if not isinstance(record.event, features.machines.HealthCheckFailed):
                     # This has its own line.
-                    self.health[effect.text] = None
-            case features.machines.JudgeNode() if (
-                effect.standing is not features.machines.NodeStanding.SUSPECT
-            ):
-                self.health.pop(effect.text, None)  # the newest verdict comes last
-                self.health[effect.text] = None
+                    self.machines.health[effect.text] = None
+            case features.machines.JudgeNode():
+                self.machines.judge(effect)
             case features.machines.NameLinks():
-                self.health[effect.text] = None
+                self.machines.health[effect.text] = None
             case features.nan.SkipSteps():
                 self.skips.append(effect)
             case features.updates.AnnounceUpdate(update):
@@ -681,7 +616,7 @@ class Summarizer:
     def _end(self, now_s: float) -> None:
         if self.ended_s is None:
             self.ended_s = now_s
-            self._count_slowdown(now_s)
+            self.slowdowns.count(now_s)
             self.cut_off = self.open
             if self.open is not None:
                 self._mark_standstill()
@@ -724,8 +659,8 @@ class Summarizer:
         is_unexplained = not origin and kind in (FaultKind.HUNG, FaultKind.COLLECTIVE)
         nodes = opened.blamed | origin
         nodes |= {fault.worker.node for fault in faults_of(opened, FaultKind.NODE_LOST)}
-        sites = self._sites_of(nodes if opened.has_faults else nodes | left)
-        asked = (why for site in sites for name in site if (why := self.asked.get(name)))
+        sites = self.machines.sites_of(nodes if opened.has_faults else nodes | left)
+        asked = (why for site in sites for name in site if (why := self.machines.asked.get(name)))
         return replace(
             stop,
             step_s=self.usual_step_s or 0.0,
@@ -750,7 +685,7 @@ class Summarizer:
         """
         reader = copy.copy(self)
         reader.recoveries, reader.scale_ups = list(self.recoveries), list(self.scale_ups)
-        reader.meshes, reader.slowdowns = dict(self.meshes), list(self.slowdowns)
+        reader.meshes = dict(self.meshes)
         if reader.open is not None:
             reader._close(None)
         recoveries = list(reader.recoveries)
@@ -762,8 +697,8 @@ class Summarizer:
         is_unmodified = reader.attempt is not None
         if (entered_s := reader.launched_s if is_unmodified else reader.entered_s) is not None:
             startup_s, training_s = entered_s - began_s, ended_s - entered_s - reader.idle_s
-        reader._count_slowdown(ended_s)
-        lost_s = sum(slowdown.lost_s for slowdown in reader.slowdowns)
+        slowdowns = reader.slowdowns.until(ended_s)
+        lost_s = sum(slowdown.lost_s for slowdown in slowdowns)
         lost_s += sum(stop.lost_s(ended_s) for stop in (*recoveries, *reader.scale_ups))
         cause, collateral = _end_cause(reader, recoveries)
         has_failed = len(recoveries) < len(reader.recoveries) and reader.entered_s is not None
@@ -787,7 +722,7 @@ class Summarizer:
             drained_by=reader.drained_by,
             durable_step=reader.durable_step,
             bucket_step=reader.bucket_step,
-            health=tuple(reader.health),
+            health=tuple(reader.machines.health),
             warnings=dict(reader.warnings),
             state_bytes=reader.state_bytes,
             services={
@@ -799,13 +734,13 @@ class Summarizer:
             startup_s=startup_s,
             training_s=training_s,
             lost_s=lost_s,
-            slowdowns=tuple(reader.slowdowns),
+            slowdowns=slowdowns,
             usual_step_s=reader.usual_step_s,
             generations=tuple(reader.generations.values()),
             began_s=began_s,
             elapsed_s=ended_s - began_s,
             pace=reader.pace.curve(ended_s if self.open or self.cut_off else None),
-            machines=reader._machines(),
+            machines=reader.machines.states(reader._ranked),
             missing=tuple(
                 f"{before}{time_of_day(journal.header.unix_s(at_s))}{after}"
                 for before, at_s, after in reader.gaps
