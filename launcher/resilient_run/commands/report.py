@@ -26,8 +26,8 @@ from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.copies import JobCopies
 from resilient_run.report.history import History
 from resilient_run.report.journal import UNREADABLE, find_journal, newest_journal, read_header
-from resilient_run.report.live import curve_data, page, page_data
-from resilient_run.report.metrics import curve_of
+from resilient_run.report.live import curves_data, page, page_data
+from resilient_run.report.metrics import TrainingCurves
 from resilient_run.report.summary import Summary, time_of_day
 from resilient_run.report.text.whole import summary_text
 from resilient_run.report.text.words import counted, table, update_text
@@ -100,7 +100,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     report.add_argument("--json", action="store_true", help="print the figures as one JSON object")
     report.add_argument(
-        "--metric", type=values.filled, metavar="NAME", help="the value to plot (default: loss)"
+        "--metric", type=values.filled, metavar="NAME", help="the first plot (default: loss)"
     )
     report.add_argument(
         "--html",
@@ -129,10 +129,11 @@ def _report(arguments: argparse.Namespace) -> int:
     history = History(path)
     summary, now = _summary_of(history, path)
     if arguments.html:
-        curve = curve_of(path, arguments.metric or "loss")
-        if arguments.metric and not curve.points():
-            raise ConfigError(f"the job has not logged {curve.name!r}: use a name from job.log()")
-        data = {"past": page_data(summary), "curve": curve_data(curve)}
+        first = arguments.metric
+        curves = TrainingCurves(path, first or "loss").read()
+        if first and not any(curve.name == first for curve in curves):
+            raise ConfigError(f"the job has not logged {first!r}: use a name from job.log()")
+        data = {"past": page_data(summary), "curves": curves_data(curves)}
         try:
             Path(arguments.html).write_text(page(data), encoding="utf-8")
         except OSError as error:

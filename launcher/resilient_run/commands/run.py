@@ -331,6 +331,7 @@ def _make_options(args: argparse.Namespace) -> Options:
         program_runner=PROGRAM_RUNNER if args.adapt else "",
         may_use_cuda=_may_use_cuda(args),
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
+        is_requeued=os.environ.get("SLURM_RESTART_COUNT", "0") != "0",
     )
     return replace(options, launch=structs.replace(launch, own_modules=_own_modules(options)))
 

@@ -33,6 +33,7 @@ class AgentOptions:
             other node.
         signals: the numbers of the signals in `signals_to_handle`.
         error_file: the file for the first failure of the job. "": none.
+        is_requeued: see `Header`.
     """
 
     launch: Launch
@@ -61,6 +62,7 @@ class AgentOptions:
     duplicate_stdout_filters: Sequence[str] = ()
     duplicate_stderr_filters: Sequence[str] = ()
     error_file: str = ""
+    is_requeued: bool = False
     new_processes: bool = False
     adapt: bool = False
     program_runner: str = ""

@@ -1,8 +1,9 @@
 """Serves the page of the job (`--dashboard`) and its metrics (`--metrics`) over HTTP.
 
-Once a second, a thread reads the journal and the logged values of this node. The history of the
+Once a second, a thread reads the journal of this node for the metrics. The history of the
 training is read only while somebody looks, by the leader, in a thread and at most once a second.
-Another node asks the leader for it. So all pages agree, also without a shared file system.
+Another node asks the leader for it. So all pages agree, also without a shared file system. The
+logged values are read in the same way, but by each node for itself.
 
 The server only reads, and it knows three paths. Everything that a
 client sends or fails to send is bounded.
@@ -28,7 +29,15 @@ from resilient_run.core.threads import in_thread
 from resilient_run.options import Options
 from resilient_run.output.console import StepTimer
 from resilient_run.report.history import History
-from resilient_run.report.live import MAX_SHOWN, Follower, curve_data, page, page_data
+from resilient_run.report.live import (
+    MAX_CURVE_NODES,
+    MAX_SHOWN,
+    Follower,
+    curves_data,
+    page,
+    page_data,
+)
+from resilient_run.report.metrics import TrainingCurves
 from resilient_run.report.summary import Summary
 
 READ_EVERY_S = 1.0
@@ -104,11 +113,14 @@ class Web:
         self._options, self._describe, self._say, self._copies = options, describe, say, copies
         self._follower, self._timer = Follower(journal), StepTimer()
         self._summary: Summary | None = None
-        self._curve = msgspec.Raw(b"null")
         self._journal = journal
         self._history: History | None = None
         self._own = _Recent(
             lambda: asyncio.wrap_future(in_thread(self._read_history)), HISTORY_TIMEOUT_S - 1
+        )
+        self._logged: TrainingCurves | None = None
+        self._curves = _Recent(
+            lambda: asyncio.wrap_future(in_thread(self._read_curves)), READ_EVERY_S
         )
         self._of_leader = _Recent(ask_leader, HISTORY_TIMEOUT_S)
         self._has_failed = False
@@ -149,7 +161,6 @@ class Web:
                 paths = {"/metrics": self._render_metrics}
                 host, port = await self._listen("--metrics", metrics, paths)
             self._say(f"metrics for Prometheus are at http://{join_host_port(host, port)}/metrics")
-        if self._servers:
             threading.Thread(target=self._follow, name="resilient-web", daemon=True).start()
 
     async def _listen(
@@ -205,7 +216,6 @@ class Web:
             is_over = self._is_over.wait(READ_EVERY_S)  # then, this is the last time
             try:
                 self._summary = self._follower.read(time.monotonic())
-                self._curve = msgspec.Raw(msgspec.json.encode(curve_data(self._follower.curve)))
             except Exception as error:  # the training must not suffer from it
                 self._tell_failure(error)
 
@@ -214,6 +224,14 @@ class Web:
             self._history = self._history or History(self._journal, ends_here=True)
             summary = self._history.read(time.monotonic() - self._history.header.now_s)
             return msgspec.json.encode(page_data(summary, MAX_SHOWN))
+        except Exception as error:
+            self._tell_failure(error)
+            return None
+
+    def _read_curves(self) -> bytes | None:
+        try:
+            self._logged = self._logged or TrainingCurves(self._journal, max_nodes=MAX_CURVE_NODES)
+            return msgspec.json.encode(curves_data(self._logged.read()))
         except Exception as error:
             self._tell_failure(error)
             return None
@@ -234,10 +252,11 @@ class Web:
         self._asked_s = time.monotonic()
         follows = self._options.rendezvous.has_peers and not self._describe()["leads"]
         past = self._of_leader if follows else self._own
-        await past.renew()
+        await asyncio.gather(past.renew(), self._curves.renew())
         now = self._describe() | self._copies()
         now["step_s"] = self._timer.step_s(now)
-        data: dict[str, object] = {"node": self._options.node, "now": now, "curve": self._curve}
+        data: dict[str, object] = {"node": self._options.node, "now": now}
+        data["curves"] = msgspec.Raw(self._curves.newest or b"[]")
         data |= {"past": msgspec.Raw(past.newest or b"null"), "is_stale": past.is_stale}
         return "application/json", msgspec.json.encode(data)
 

@@ -33,6 +33,11 @@ def summary_to_json(summary: Summary, max_rows: int | None = None) -> dict[str, 
         "lost_s": summary.lost_s,
         "effective_training_time_ratio": summary.effective_ratio,
         "lost_by_phase_s": summary.lost_by_phase,
+        "paused_s": summary.paused_s,
+        "pauses": [
+            {"unix_s": summary.unix_s(began_s), "total_s": ended_s - began_s}
+            for began_s, ended_s in summary.pauses[newest]
+        ],
         "start_unix_s": summary.unix_s(summary.began_s),
         "elapsed_s": summary.elapsed_s,
         "generations": [

@@ -83,6 +83,7 @@ class History:
         header: that of the given journal.
         paths: the journals that the last `read` has used, the oldest first. It is empty if the node
             has only followed, and no journal of its leader is here.
+        starts: the same journals, with a list for each start.
     """
 
     def __init__(self, path: str, *, ends_here: bool = False) -> None:
@@ -92,6 +93,7 @@ class History:
         self._offset = 0
         self._num_damaged = 0
         self.paths: list[str] = []
+        self.starts: list[list[str]] = []
 
     def read(self, since_s: float | None = None) -> Summary:
         """Return the history so far.
@@ -126,6 +128,7 @@ class History:
         self._summarizer, self._num_damaged = Summarizer(), 0
         self._newest = terms[-1] if terms else None
         self.paths = list(dict.fromkeys(term.path for term in terms))
+        self.starts = [[term.path for term in start] for start in starts]
         for start in starts:
             self._read_start(start, terms[-1].header)
 
@@ -133,7 +136,8 @@ class History:
         for term, following in zip(terms, [*terms[1:], None], strict=True):
             shift_s = _shift_s(term.header, newest)
             if term is terms[0]:
-                self._summarizer.begin_start(term.header.now_s + shift_s)
+                began_s = term.header.now_s + shift_s
+                self._summarizer.begin_start(began_s, is_requeued=term.header.is_requeued)
             self._summarizer.lease_s = term.header.config.lease_s
             self._offset = term.offset
             for line in _lines(term.path, term.offset, term.end):

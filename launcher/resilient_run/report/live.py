@@ -5,9 +5,8 @@ second. `resilient report --html` writes the same page with the data inside.
 """
 
 import json
-import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,26 +14,26 @@ from resilient.core.protocol.model import Config
 from resilient_run.core.journal.lines import VERSION, GrowingFile, Header
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.journal import Journal, parse_header, parse_record
-from resilient_run.report.metrics import Curve, LoggedValues
+from resilient_run.report.metrics import Curve
 from resilient_run.report.summarizer import Summarizer
 from resilient_run.report.summary import Summary
 
 MAX_SHOWN = 200
 """The live page shows so many of the newest incidents, and of the costliest machines."""
+MAX_CURVE_NODES = 8
+"""The live page averages the logged values over its own node, and so many of each start."""
 _NO_DATA = '<script type="application/json" id="data">null</script>'
 
 
 class Follower:
-    """Reads the run directory of a running job piece by piece.
+    """Reads the journal of a running job piece by piece.
 
     `read` takes in only what the job has written since the last call, so a long job does not make
     it slower.
     """
 
     def __init__(self, journal: str) -> None:
-        self.curve = Curve("loss")
         self._journal = GrowingFile(journal)
-        self._logged = LoggedValues(os.path.dirname(journal))
         self._header: Header | None = None
         self._summarizer = Summarizer()
 
@@ -45,8 +44,6 @@ class Follower:
                 self._header = parse_header(line, self._journal.path)
             elif record := parse_record(line):
                 self._summarizer.read(record)
-        for logged in self._logged.new_lines():
-            self.curve.add(*logged)
         header = self._header or Header(VERSION, Config(), time.time(), now_s)  # it has not begun
         return self._summarizer.summary(Journal(self._journal.path, header), now_s)
 
@@ -60,8 +57,8 @@ def page_data(summary: Summary, max_rows: int | None = None) -> dict[str, Any]:
     }
 
 
-def curve_data(curve: Curve) -> dict[str, Any]:
-    return {"name": curve.name, "points": curve.points()}
+def curves_data(curves: Iterable[Curve]) -> list[dict[str, Any]]:
+    return [{"name": curve.name, "points": curve.points()} for curve in curves]
 
 
 def page(data: Mapping[str, Any] | None = None) -> str:

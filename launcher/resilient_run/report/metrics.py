@@ -3,21 +3,23 @@
 If a step was repeated after a fault, the values of the newest generation count.
 """
 
+import itertools
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from resilient_run.core.journal.lines import (
     FILE_NAME,
     MAX_LINE_BYTES,
     METRICS_FOLDER,
     GrowingFile,
-    lines_of,
 )
 from resilient_run.report.history import History
 from resilient_run.report.journal import UNREADABLE, find_journal
 
 MAX_POINTS = 1000
+MAX_CURVES = 64
+"""Further names get no curve, because a script may put the step into each name."""
 _GENERATIONS_PER_START = 1 << 32  # each start counts its generations from 0
 
 
@@ -50,45 +52,71 @@ class Curve:
                 self._kept.setdefault(kept[0] // self._interval, kept)
 
     def points(self) -> list[tuple[int, float]]:
-        """Return (step, mean over the ranks), in the order of the steps."""
-        kept = sorted(self._kept.values(), key=lambda one: one[0])
-        return [(step, sum(values) / len(values)) for step, _, values in kept]
+        """Return (step, mean over the ranks), in the order of the steps.
+
+        If a start has gone back, the later steps of the starts before it are left out.
+        """
+        points, newest = [], 0
+        for step, generation, values in sorted(self._kept.values(), key=lambda one: one[0]):
+            if (start := generation // _GENERATIONS_PER_START) >= newest:
+                points.append((step, sum(values) / len(values)))
+                newest = start
+        return points
 
 
-class LoggedValues:
-    """Reads the values that the ranks of a node log, while the job runs."""
+class TrainingCurves:
+    """Reads the values that all starts of a training have logged. The job may still run.
 
-    def __init__(self, run_directory: str) -> None:
-        self._directory = os.path.join(run_directory, METRICS_FOLDER)
+    For a job on several nodes, only the values in this log directory are read.
+
+    Args:
+        first: the name of the value that comes first.
+        max_nodes: read only so many other nodes of each start, because there may be thousands.
+    """
+
+    def __init__(self, journal: str, first: str = "loss", max_nodes: int | None = None) -> None:
+        self._journal, self._first, self._max_nodes = journal, first, max_nodes
+        self._history = History(journal)
+        self._starts: list[list[str]] | None = None
+        self._folders: dict[str, int] = {}  # with the number of their start
         self._files: dict[str, GrowingFile] = {}
+        self._curves: dict[str, Curve] = {}
 
-    def new_lines(self) -> Iterator[tuple[int, int, dict[str, float]]]:
-        """Yield the step, the generation and the values of each line since the last call."""
-        for name in _listed(self._directory):
-            file = self._files.setdefault(name, GrowingFile(os.path.join(self._directory, name)))
-            while lines := file.new_lines():
-                yield from filter(None, map(parse_logged, lines))
+    def read(self) -> list[Curve]:
+        """Take in what is new since the last call, and return the curves."""
+        self._history.read()
+        if self._history.starts != self._starts:
+            self._begin(self._history.starts)
+        for folder, number in self._folders.items():
+            for name in _listed(folder):
+                path = os.path.join(folder, name)
+                self._read_file(self._files.setdefault(path, GrowingFile(path)), number)
+        return sorted(self._curves.values(), key=lambda one: (one.name != self._first, one.name))
+
+    def _begin(self, starts: list[list[str]]) -> None:
+        self._starts, self._folders, self._files, self._curves = starts, {}, {}, {}
+        for number, journals in enumerate(starts or [[self._journal]]):
+            runs = dict.fromkeys(run for journal in journals for run in _directories_of(journal))
+            folders = filter(_listed, (os.path.join(run, METRICS_FOLDER) for run in runs))
+            self._folders |= dict.fromkeys(itertools.islice(folders, self._max_nodes), number)
+        own = os.path.join(os.path.dirname(os.path.realpath(self._journal)), METRICS_FOLDER)
+        self._folders[own] = max(len(starts) - 1, 0)  # its ranks may not have logged yet
+
+    def _read_file(self, file: GrowingFile, start: int) -> None:
+        curves = self._curves
+        while lines := file.new_lines():
+            for step, generation, values in filter(None, map(parse_logged, lines)):
+                for name in values:
+                    if name not in curves and (len(curves) < MAX_CURVES or name == self._first):
+                        curves[name] = Curve(name)
+                    if name in curves:
+                        curves[name].add(step, start * _GENERATIONS_PER_START + generation, values)
 
 
 def curve_of(logdir: str, name: str) -> Curve:
-    """Return the curve of all starts of a training. It has no points if the value was not logged.
-
-    For a job on several nodes, only the values in this log directory are read.
-    """
-    history = History(journal := find_journal(logdir))
-    history.read()
-    starts = {
-        directory: number
-        for number, path in enumerate(history.paths or [journal])
-        for directory in _directories_of(path)
-    }
-    curve = Curve(name)
-    for directory, number in starts.items():
-        for file_name in _listed(os.path.join(directory, METRICS_FOLDER)):
-            with open(os.path.join(directory, METRICS_FOLDER, file_name), "rb") as file:
-                for step, generation, values in filter(None, map(parse_logged, lines_of(file))):
-                    curve.add(step, number * _GENERATIONS_PER_START + generation, values)
-    return curve
+    """Return the curve of one value. It has no points if the value was not logged."""
+    curves = TrainingCurves(find_journal(logdir), name).read()
+    return next((curve for curve in curves if curve.name == name), Curve(name))
 
 
 def parse_logged(line: bytes) -> tuple[int, int, dict[str, float]] | None:
@@ -108,7 +136,7 @@ def _directories_of(journal: str) -> list[str]:
 
     They have the same job id, and were in use at the same time as that of this journal.
     """
-    own = os.path.dirname(os.path.abspath(journal))
+    own = os.path.dirname(os.path.realpath(journal))
     parent, name = os.path.split(own)
     job_id = _job_of(name)
     if not job_id:

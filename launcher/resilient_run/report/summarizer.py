@@ -94,8 +94,10 @@ class Summarizer:
         self.cut_off: OpenStandstill | None = (
             None  # by the end. A later leader or start continues it
         )
-        self.finished_s: float | None = None  # of the last start, until this one has a plan
-        self.idle_s = 0.0  # between a start that has finished and the next one
+        self.pauses: list[tuple[float, float]] = []
+        self.paused_since_s: float | None = None  # until this start has a plan
+        self.pause_reason = ""  # "": the last start has finished
+        self.has_notice = False  # of a preemption, in this generation
         self.last_step: int | None = None  # of the last start if it is certain, until a plan
         self.stepped_s: float | None = None  # when the newest step was committed, if known
         self.pace = PaceMarks()
@@ -106,21 +108,24 @@ class Summarizer:
         self.attempt: ScriptAttempt | None = None  # the newest one that has made a step
         self.is_stepping = False  # this is the attempt of the newest plan
 
-    def begin_start(self, now_s: float) -> None:
+    def begin_start(self, now_s: float, *, is_requeued: bool = False) -> None:
         """Go on with the first or the next start of the training, whose agent began now."""
         if self.began_s is None:
             self.began_s = now_s
             return
         self._end(self.last_s)
         assert self.ended_s is not None
-        if self.outcome is Outcome.DONE:  # nobody has waited for this start
-            self.finished_s = self.ended_s
+        is_stopped = self.outcome is Outcome.DRAINED
+        is_asked = is_stopped and self.drained_by is not None
+        is_pause = is_asked and not (is_requeued or self.has_notice)
+        stop = None if self.outcome is Outcome.DONE else self._reopen()
+        if stop is not None and (is_pause or (is_stopped and stop.has_faults)):
+            # The wait for this start belongs to the stop, and is not the cost of a machine.
+            stop.notes.append("the job was stopped before its next step")
+            self._close(self.ended_s)
+        if is_pause or self.outcome is Outcome.DONE:  # nobody has waited for this start
+            self.paused_since_s, self.pause_reason = self.ended_s, self._why_ended() * is_pause
         else:
-            stop = self._reopen()
-            if stop is not None and stop.has_faults and self.outcome is Outcome.DRAINED:
-                # The wait for this start is the cost of the stop, and not that of a machine.
-                stop.notes.append("the job was stopped before its next step")
-                self._close(self.ended_s)
             stop = self.open or self._begin(self.ended_s)
             stop.is_new_start, stop.reason, stop.first_step = True, self._why_ended(), None
             stop.step, stop.next_generation = max(stop.step, self.step), -1
@@ -321,6 +326,7 @@ class Summarizer:
                 self.slowdowns.note_pace(event, max(record.now_s - event.age_s, first_s))
             case ev.DrainRequested():
                 self.drained_by = None if event.reason else event.signum
+                self.has_notice |= bool(event.reason)
             case features.machines.WorkerSlow():
                 self.machines.health[event.note] = None
             case features.machines.HealthNoted():
@@ -463,9 +469,13 @@ class Summarizer:
             if self.last_step is None and not stop.has_faults:
                 stop.first_seen_s = min(stop.first_seen_s + unseen_s, stop.collecting_s or now_s)
                 self.pace.reach(stop.first_seen_s, plan.resume_point.step)
-        if self.finished_s is not None:
-            self.idle_s += now_s - self.finished_s
-        self.last_step = self.finished_s = None
+        if self.paused_since_s is not None:
+            self.pauses.append((self.paused_since_s, now_s if stop is None else stop.first_seen_s))
+            if stop is None and self.pause_reason and plan.resume_point.step < self.step:
+                stop = self._begin(now_s)  # the steps that the stop has not saved are lost
+                stop.is_new_start, stop.reason = True, self.pause_reason
+                stop.first_step = stop.due_s = None
+        self.last_step, self.paused_since_s, self.has_notice = None, None, False
 
     def _mark_standstill(self) -> None:
         """Give the pace the steps up to the open standstill, if the leader has not seen them."""
@@ -696,7 +706,8 @@ class Summarizer:
             ended_s = max(began_s, reader.last_s, began_s if now_s is None else now_s)
         is_unmodified = reader.attempt is not None
         if (entered_s := reader.launched_s if is_unmodified else reader.entered_s) is not None:
-            startup_s, training_s = entered_s - began_s, ended_s - entered_s - reader.idle_s
+            paused_s = sum(until_s - since_s for since_s, until_s in reader.pauses)
+            startup_s, training_s = entered_s - began_s, ended_s - entered_s - paused_s
         slowdowns = reader.slowdowns.until(ended_s)
         lost_s = sum(slowdown.lost_s for slowdown in slowdowns)
         lost_s += sum(stop.lost_s(ended_s) for stop in (*recoveries, *reader.scale_ups))
@@ -735,6 +746,7 @@ class Summarizer:
             training_s=training_s,
             lost_s=lost_s,
             slowdowns=slowdowns,
+            pauses=tuple(reader.pauses),
             usual_step_s=reader.usual_step_s,
             generations=tuple(reader.generations.values()),
             began_s=began_s,

@@ -27,6 +27,10 @@ The *time lost* to a recovery or a scale-up is the sum of its phases. If trainin
 older step, the usual time of the repeated steps is added. The interrupted part of a step is not
 counted if the beginning of the fault is unknown.
 
+A *pause* is the time between two starts if the user has chosen it: the earlier start has finished,
+or a signal or the script has stopped it. It is neither training time nor lost. A stop after the
+notice of a preemption is no pause, and neither is one after which Slurm has requeued the job.
+
 The *restart* of an unmodified script lasts until its first optimizer step, and has no phases.
 
 A *slowdown* is a time in which the steps take longer than the job has needed for the same work
@@ -232,7 +236,8 @@ class Summary:
         resumed_step: the step with which training_s begins, such as that of a checkpoint.
         bucket_step: the newest step in the object storage, if this node has seen one there.
         startup_s: time from the start of the agent to the first call of the train function.
-        training_s: time from this call to the end of training, or until now.
+        training_s: time from this call to the end of training, or until now, without the pauses.
+        pauses: the beginning and the end of each one.
         lost_s: the part of training_s that recoveries, scale-ups and slowdowns have taken.
         usual_step_s: duration of a usual step. None: the agent has not measured it yet.
         machines: the state of each machine for people, such as "excluded" or "active".
@@ -272,6 +277,7 @@ class Summary:
     training_s: float | None = None
     lost_s: float = 0.0
     slowdowns: tuple[SlowPeriod, ...] = ()
+    pauses: tuple[tuple[float, float], ...] = ()
     usual_step_s: float | None = None
     generations: tuple[Generation, ...] = ()
     began_s: float = 0.0
@@ -291,6 +297,10 @@ class Summary:
     @property
     def until_s(self) -> float:
         return self.began_s + self.elapsed_s
+
+    @property
+    def paused_s(self) -> float:
+        return sum(ended_s - began_s for began_s, ended_s in self.pauses)
 
     @property
     def standstills(self) -> list[Standstill]:

@@ -20,7 +20,7 @@ from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.report import history
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of
-from resilient_run.report.metrics import curve_of
+from resilient_run.report.metrics import TrainingCurves, curve_of
 from resilient_run.report.text.whole import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line
@@ -33,7 +33,7 @@ def journal_of(logs: Path, name: str) -> Path:
     return logs / name / "journal.jsonl"
 
 
-def name(job: Job, unix_s: float, /, **names: str) -> Job:
+def name(job: Job, unix_s: float, /, **names: str | bool) -> Job:
     """Give a journal the header of an agent whose monotonic clock was 0 at this time."""
     header = replace(HEADER, config=job.state.config, start_unix_s=unix_s, **names)
     job.path.write_bytes(line(header) + job.path.read_bytes().partition(b"\n")[2])
@@ -46,14 +46,22 @@ def append(job: Job, now_s: float, event: StepSeen | GaveUp | TookOver) -> None:
         file.write(line(Record(now_s, event, phase, ())))
 
 
-def start(logs: Path, run: str, unix_s: float, step: int, checkpoints: str = "c") -> Job:
+def start(
+    logs: Path,
+    run: str,
+    unix_s: float,
+    step: int,
+    checkpoints: str = "c",
+    *,
+    is_requeued: bool = False,
+) -> Job:
     """Return a start that has made its first step, from a checkpoint of this step, at 2 s."""
     job = Job(journal_of(logs, run), num_ranks=1, num_spares=0, is_durable=True)
     job.feed(1.0, ev.WorkerReady(job.worker(0), durable_step=step or None))
     job.enter(1.0, joined_s=1.1, restored_s=1.2)
     job.step_all(2.0, step + 1)
     job.feed(2.0, ev.PaceMeasured(0.5))
-    return name(job, unix_s, node="a", job=run, checkpoints=checkpoints)
+    return name(job, unix_s, node="a", job=run, checkpoints=checkpoints, is_requeued=is_requeued)
 
 
 def stop(job: Job, now_s: float, step: int) -> None:
@@ -68,9 +76,9 @@ def text_of(job: Job) -> str:
     return summary_text(History(str(job.path)).read())
 
 
-def test_a_stop_and_a_kill_cost_the_time_until_the_next_step(tmp_path: Path) -> None:
+def test_a_requeue_and_a_kill_cost_the_time_until_the_next_step(tmp_path: Path) -> None:
     stop(start(tmp_path, "first", 1000.0, step=0), 30.0, step=50)
-    append(start(tmp_path, "killed", 1100.0, step=50), 20.0, StepSeen(0, 80, 0.0))
+    append(start(tmp_path, "killed", 1100.0, step=50, is_requeued=True), 20.0, StepSeen(0, 80, 0.0))
     start(tmp_path, "of another training", 1150.0, step=70, checkpoints="other")
     text = text_of(start(tmp_path, "last", 1200.0, step=60))
     stopped, killed = incident_rows(text)
@@ -80,14 +88,41 @@ def test_a_stop_and_a_kill_cost_the_time_until_the_next_step(tmp_path: Path) -> 
     assert text.startswith("running: 61 steps in 201.0 s") and "missing:" not in text
 
 
-def test_a_stop_in_a_recovery_is_not_the_cost_of_its_machine(tmp_path: Path) -> None:
+def test_a_pause_is_neither_lost_nor_training_time(tmp_path: Path) -> None:
+    stop(start(tmp_path, "first", 1000.0, step=0), 30.0, step=50)
+    summary = History(str(start(tmp_path, "last", 8230.0, step=50).path)).read()
+    assert (summary.training_s, summary.lost_s, summary.effective_ratio) == (31.0, 0.0, 1.0)
+    assert [*map(summary.unix_s, *summary.pauses)] == [1031.0, 8231.0]
+    assert not incidents_of(summary)
+    assert summary_text(summary).endswith("\npaused for 2.0 h, which is not counted")
+
+
+def test_the_steps_that_a_pause_has_not_kept_are_lost(tmp_path: Path) -> None:
+    stop(start(tmp_path, "first", 1000.0, step=0), 30.0, step=50)
+    (row,) = incident_rows(text_of(start(tmp_path, "last", 8230.0, step=40)))
+    assert (row.step, row.cost) == ("50", f"{1 + 10 * 0.5:.2f} s") and "signal 15" in row.cause
+
+
+def test_a_preemption_is_no_pause(tmp_path: Path) -> None:
+    job = start(tmp_path, "first", 1000.0, step=0)
+    job.feed(30.0, ev.DrainRequested(15, reason="the machine will be preempted"))
+    stop(job, 30.0, step=50)  # the signal follows its notice
+    summary = History(str(start(tmp_path, "last", 1100.0, step=50).path)).read()
+    assert (summary.lost_s, summary.pauses) == (72.0, ())
+
+
+@pytest.mark.parametrize("is_requeued", [False, True])
+def test_a_stop_in_a_recovery_is_not_the_cost_of_its_machine(
+    tmp_path: Path, is_requeued: bool
+) -> None:
     job = start(tmp_path, "first", 1000.0, step=0)
     job.fail(20.0, 0, 50, "builtins.ValueError")
     job.enter(20.0, joined_s=20.0, restored_s=20.0)
     stop(job, 30.0, step=50)
-    failed, stopped = incident_rows(text_of(start(tmp_path, "last", 1100.0, step=50)))
+    last = start(tmp_path, "last", 1100.0, step=50, is_requeued=is_requeued)
+    failed, *stopped = incident_rows(text_of(last))
     assert (failed.machine, failed.cost) == ("a", "11.00 s") and "ValueError" in failed.cause
-    assert (stopped.machine, stopped.cost) == ("-", "71.00 s") and "signal 15" in stopped.cause
+    assert [(row.machine, row.cost) for row in stopped] == [("-", "71.00 s")] * is_requeued
 
 
 def test_a_leader_without_ranks_has_a_pace(tmp_path: Path) -> None:
@@ -109,7 +144,7 @@ def test_a_start_from_step_0_is_a_new_training(tmp_path: Path) -> None:
     stop(start(tmp_path, "old", 1000.0, step=0), 30.0, step=50)
     stop(start(tmp_path, "new", 1100.0, step=0), 10.0, step=20)
     reader = History(str(start(tmp_path, "last", 1200.0, step=20).path))
-    assert [incident.step for incident in incidents_of(reader.read())] == [20]
+    assert reader.read().paused_s == 90.0
     assert [Path(path).parent.name for path in reader.paths] == ["new", "last"]
 
 
@@ -122,6 +157,17 @@ def test_the_curve_covers_all_starts_and_a_repeated_step_counts_once(tmp_path: P
         for step in logged:
             metrics.log(step, generation, 0, {"loss": number})
     assert curve_of(str(job.path), "loss").points() == [(0, 1), (20, 2), (21, 2)]
+
+
+def test_each_value_has_a_curve_that_ends_with_the_newest_start(tmp_path: Path) -> None:
+    stop(start(tmp_path, "first", 1000.0, step=0), 10.0, step=30)
+    for step in 0, 10, 20, 29:
+        MetricsLog(str(tmp_path / "first/metrics"), print).log(step, 0, 0, {"acc": 1, "loss": 2})
+    curves = TrainingCurves(str(start(tmp_path, "back", 1100.0, step=10).path), max_nodes=1)
+    assert [curve.name for curve in curves.read()] == ["loss", "acc"]
+    MetricsLog(str(tmp_path / "back/metrics"), print).log(10, 0, 0, {"loss": 3, "lr": 4})
+    points = {curve.name: curve.points() for curve in curves.read()}
+    assert (points["loss"], points["lr"]) == ([(0, 2), (10, 3)], [(10, 4)])
 
 
 def test_the_time_after_a_finished_start_is_not_lost(tmp_path: Path) -> None:
@@ -145,9 +191,9 @@ def test_a_start_without_a_journal_is_named(tmp_path: Path, is_first: bool) -> N
 def test_another_user_cannot_add_to_the_history(tmp_path: Path) -> None:
     stop(start(tmp_path, "planted", 1000.0, step=0), 30.0, step=50)
     job = start(tmp_path, "own", 1100.0, step=50)
-    assert incident_rows(text_of(job))
+    assert "paused" in text_of(job)
     os.chown(tmp_path / "planted", 12345, 12345)
-    assert not incident_rows(text_of(job))
+    assert "paused" not in text_of(job)
 
 
 @pytest.fixture
@@ -227,8 +273,7 @@ def test_a_leader_that_is_lost_before_the_first_plan_does_not_cut_the_history(
     append(last, 0.0, TookOver.of(2, inputs, "b"))
     last.path.write_bytes(last.path.read_bytes() + records)
     summary = History(str(last.path)).read()
-    (row,) = incident_rows(summary_text(summary))
-    assert row.cost == "72.00 s" and "signal 15" in row.cause
+    assert summary.paused_s == 70.0
     assert ["of node b that led" in text for text in summary.missing] == [True] * (not has_journal)
 
 

@@ -23,7 +23,6 @@ from tests.support.incidents import causes_in
 TESTDATA = Path(__file__).with_name("testdata")
 OLDEST, RELEASES = "e51145ab", ("e51145ab", "1ac2c34e")
 KILLED = "5: rank 1 died (SIGKILL)"
-STOPPED = "10: the job has stopped: the script has called job.stop()"
 
 
 def copy(release: str, run: str, target: Path) -> Path:
@@ -50,7 +49,7 @@ def test_a_health_warning_at_the_start_does_not_cut_the_history(
     copy(first, "stopped", tmp_path / "first")
     text = text_of(copy(second, "continued", tmp_path / "second"))
     assert text.startswith("done: 20 steps in ") and "missing" not in text, text
-    assert causes_in(text) == [KILLED, STOPPED] and "the fans are slow" in text
+    assert causes_in(text) == [KILLED] and "\npaused for " in text and "the fans are slow" in text
 
 
 def test_a_second_training_misses_no_journal(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from resilient_run.commands.tools import main
 from resilient_run.report import metrics
 from resilient_run.report.journal import read_journal
 from resilient_run.report.live import Follower, page_data
-from resilient_run.report.metrics import Curve
+from resilient_run.report.metrics import Curve, TrainingCurves
 from resilient_run.report.summarizer import summarize
 from tests.unit.report.journals import Job
 
@@ -36,17 +36,18 @@ def test_a_growing_journal_is_read_piece_by_piece(job: Job, tmp_path: Path) -> N
     whole = job.path.read_bytes()
     logged = MetricsLog(str(tmp_path / "metrics"), print)
     follower = Follower(str(job.path))
+    curves = TrainingCurves(str(job.path))
     job.path.write_bytes(b"")
     sizes = range(0, len(whole), 1000)
     for step, size in enumerate(sizes):
         with job.path.open("ab") as file:
             file.write(whole[size : size + 1000])  # nearly every piece ends within a line
         logged.log(step, 0, 0, {"loss": step / 2})
-        summary = follower.read(now_s=0.0)
+        summary, (curve,) = follower.read(now_s=0.0), curves.read()
     expected = summarize(read_journal(str(job.path)))
     assert len(expected.recoveries) == 2 and expected.recoveries[1].ended_s is None
     assert page_data(summary) == page_data(expected)
-    assert follower.curve.points() == [(step, step / 2) for step in range(len(sizes))]
+    assert curve.points() == [(step, step / 2) for step in range(len(sizes))]
 
 
 def test_the_lost_time_is_divided_among_the_phases(job: Job) -> None:

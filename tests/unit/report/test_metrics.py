@@ -9,7 +9,7 @@ import pytest
 
 from resilient.core.loop.metrics import MetricsLog
 from resilient.errors import ConfigError
-from resilient_run.report.metrics import curve_of
+from resilient_run.report.metrics import MAX_CURVES, TrainingCurves, curve_of
 from tests.unit.report.journals import Job
 
 
@@ -44,6 +44,15 @@ def test_a_loss_is_logged_without_its_gradient(run: Path) -> None:
 
     MetricsLog(str(run / "metrics"), print).log(0, 0, 0, {"loss": Loss()})
     assert dict(curve_of(str(run), "loss").points()) == {0: 0.5}
+
+
+def test_names_without_an_end_do_not_displace_the_loss(run: Path) -> None:
+    metrics = MetricsLog(str(run / "metrics"), print)
+    for step in range(2 * MAX_CURVES):
+        metrics.log(step, 0, 0, {f"at {step}": 1.0})
+    metrics.log(0, 0, 0, {"loss": 1.0})
+    first, *others = TrainingCurves(str(run / "journal.jsonl")).read()
+    assert first.name == "loss" and len(others) == MAX_CURVES
 
 
 def test_a_torn_last_line_is_left_out(run: Path) -> None:

@@ -193,7 +193,16 @@ class Agent:
         unix_s = time.time() - (time.monotonic() - start_s)
         script = os.path.basename(options.launch.target)
         job = options.run_id and digest_of(f"{options.run_id}/1")  # the first job with this id
-        header = Header(VERSION, options.config, unix_s, start_s, script, options.node, job)
+        header = Header(
+            VERSION,
+            options.config,
+            unix_s,
+            start_s,
+            script,
+            options.node,
+            job,
+            is_requeued=options.is_requeued,
+        )
         for service in self.services:
             header = service.add_to_header(header)
         self._journal.begin(header)

@@ -45,6 +45,7 @@ class Header(Struct, frozen=True):
         node: the name of the node.
         job, checkpoints: digests of the job id and of the checkpoint directory, by which history.py
             finds the other journals of a training. "": there is none.
+        is_requeued: Slurm has started the job again by itself, so no user has chosen to pause it.
     """
 
     version: int
@@ -55,6 +56,7 @@ class Header(Struct, frozen=True):
     node: str = ""
     job: str = ""
     checkpoints: str = ""
+    is_requeued: bool = False
 
     def unix_s(self, now_s: float) -> float:
         """Convert a time of the agent's monotonic clock to seconds since the epoch."""

@@ -360,6 +360,8 @@ def _loss_lines(summary: Summary) -> list[str]:
     num_redone = sum(stop.num_redone for stop in summary.standstills)
     lost = duration(summary.lost_s) + ", with the repeated steps" * bool(num_redone)
     lines = [f"time lost {lost}; effective training time ratio {ratio:.3f}"]
+    if summary.pauses:
+        lines.append(f"paused for {cost_text(summary.paused_s)}, which is not counted")
     if not summary.is_unmodified:
         return lines
     if num_redone:

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 
 import pytest
 
@@ -27,7 +28,7 @@ def main(job):
             time.sleep(0.05)
             loss = (model(x) - 2).square().mean()
             loss.backward()
-            job.log(loss=loss)
+            job.log(loss=loss, lr=optimizer.param_groups[0]["lr"])
             optimizer.step()
             optimizer.zero_grad()
         must_end = torch.tensor(int(os.path.exists(sys.argv[1])))
@@ -92,10 +93,38 @@ def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     page.goto(report.as_uri())
     wait_for_text(page, "#state", "Finished")
     assert page.text_content("#incident-1") == row
-    last_point = page.inner_text("#curve output")
-    page.focus("#curve svg")
+    last_point = page.inner_text("#curve-0 output")
+    page.focus("#curve-0 svg")
     page.keyboard.press("Home")
-    assert page.inner_text("#curve output") != last_point
+    assert page.inner_text("#curve-0 output") != last_point
+
+
+def test_the_page_shows_the_whole_training_after_a_pause(page, launch, launcher, tmp_path):
+    end = tmp_path / "end"
+    script, logs = launcher.script(SCRIPT), f"--log-dir={tmp_path / 'all'}"
+
+    def start():
+        options = "--dashboard=0", logs, f"--checkpoint-dir={tmp_path / 'state'}"
+        job = launch(*options, script=script, arguments=(str(end),), num_ranks=1)
+        job.wait_until(lambda: "shown at" in job.output(), "the address of the page")
+        page.goto(re.findall(r"shown at (\S+)", job.output())[0])
+        return job
+
+    first = start()
+    wait_for_text(page, "#curve-0 output", re.compile(r"at step \d\d"))
+    first.signal(signal.SIGTERM)
+    assert first.wait().code == 75
+    second = start()
+    wait_for_text(page, "#about", "paused for")
+    wait_for_text(page, "#pace .legend", "pause")
+    wait_for_text(page, "#figures", re.compile(r"Incidents0Time lost0 ms.*100\.0 %"))
+    wait_for_text(page, "#curve-1 output", "at step")
+    assert page.locator("#curves h2").all_inner_texts() == ["loss", "lr"]
+    for drawing in "#curve-0 svg", "#curve-1 svg":
+        assert " at step 0 to " in page.get_attribute(drawing, "aria-label")
+    page.screenshot(path=tmp_path / "paused.png", full_page=True)
+    end.touch()
+    assert second.wait().code == 0
 
 
 def test_the_page_shows_the_step_of_the_ranks_while_steps_are_repeated(

@@ -420,8 +420,7 @@ def test_asked_to_stop_and_started_again(launch, launcher, unbroken, tmp_path, s
     assert f"step {step}," in missing
     text = summary_text(History(find_journal(str(gather_journals(launcher.base)))).read())
     assert text.startswith("done: 20 steps in ") and "missing" not in text, text
-    (cause,) = causes_in(text)
-    assert re.fullmatch(f"{step}: .*stop.* signal {signum}", cause), cause
+    assert not causes_in(text) and "\npaused for " in text, text
     assert "the fans are slow" in text
     assert_same_state(run, unbroken())
 
