@@ -121,6 +121,7 @@ class Console:
         self._has_told_set_up, self._told_network = is_program, False
         self._told_advice = {""}
         self._has_started = False  # a rank has begun to train
+        self._has_written = False  # the job has begun to write its last step
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._last_error = "", ""  # the message and the line that were printed last
         self._narrators: list[Narrator] = []
@@ -168,7 +169,7 @@ class Console:
             if isinstance(effect, ev.PublishPlan):
                 self._tell_published(effect.plan, before, after.committed_step)
             elif not any(narrator.has_told(effect, after) for narrator in self._narrators):
-                self._tell_effect(before, effect, decision.reason.removeprefix(told))
+                self._tell_effect(before, after, effect, decision.reason.removeprefix(told))
 
     @property
     def _is_retrying(self) -> bool:
@@ -350,7 +351,9 @@ class Console:
                 f"the pause has not kept the state: the job repeats {counted(num_lost, 'step')}"
             )
 
-    def _tell_effect(self, before: JobState, effect: ev.Effect, reason: str) -> None:
+    def _tell_effect(
+        self, before: JobState, after: JobState, effect: ev.Effect, reason: str
+    ) -> None:
         if isinstance(effect, ev.KillWorker) and not _is_routine(effect.reason, before):
             what = "{} ends" if effect.after_s else "killing {}"
             self.say(f"{what.format(_who(before.plan, effect.worker))}: {effect.reason}")
@@ -363,7 +366,14 @@ class Console:
         ):
             self.say(f"testing the links and devices of {len(effect.nodes)} nodes")
         elif isinstance(effect, Persist) and 0 in effect.shards:
-            self.say(reason)
+            # The last line of a finished job names this checkpoint, so only a retry is news.
+            if (
+                self._has_written
+                or after.ending is None
+                or after.ending.outcome is not Outcome.DONE
+            ):
+                self.say(reason)
+            self._has_written = True
         elif isinstance(effect, ev.Stop) and effect.outcome is Outcome.MISCONFIGURED:
             self._write(with_rows(reason))  # for other outcomes, the report has the reason
 
