@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import resume_point as resume_points
+from resilient.core.protocol.mesh import choice
 from resilient.core.protocol.model import (
     Group,
     Outcome,
@@ -1082,6 +1083,33 @@ def never_grows(right: Callable[..., float | None], state: JobState) -> None:
 def grows_without_a_pause(right: Callable[..., None], draft: DecisionDraft, reason: str) -> None:
     """The ranks are aborted for a scale-up, as if they always had their last step."""
     (orders.abort if reason == "adding standby nodes" else right)(draft, reason)
+
+
+# ---------------------------------------------------------------- racks
+
+
+@mistake((membership, "best_ready"), seed=0, family="racks")
+def takes_any_standby_node(right: Callable[..., Any], state: JobState, *rest: Any) -> Any:
+    """The first standby node replaces a lost one, whatever its rack is."""
+    return right(replace(state, racks={}), *rest)
+
+
+@mistake((membership, "assign"), (choice, "assign"), seed=0, family="racks")
+def gives_a_node_any_ranks(right: Callable[..., Any], free: Any, *rest: Any) -> Any:
+    """The nodes that join do not get the ranks that their racks have lost."""
+    return right(dict.fromkeys(free), *rest)
+
+
+@mistake((choice, "assign"), seed=0, family="racks")
+def ignores_the_groups_of_a_mesh(right: Callable[..., Any], *arguments: Any) -> Any:
+    """The ranks follow the racks, although a rack ends in the middle of a group."""
+    return right(*arguments[:3])
+
+
+@mistake((recovery, "_with_racks"), seed=0, family="racks")
+def keeps_copies_in_their_rack(right: Callable[..., Any], state: JobState, plan: Any) -> Any:
+    """Each node sends its copies to the node with the next ranks."""
+    return plan
 
 
 # ---------------------------------------------------------------- roll-backs

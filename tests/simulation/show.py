@@ -126,8 +126,8 @@ def settings_lines(chosen: Settings) -> list[str]:
         f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
         f"memory checkpoints {in_memory}, mesh {show(chosen.parallel or 'none')}, "
         f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s"
-        + f", the script {chosen.reaction} at a notice"
-        * bool(chosen.reaction),
+        + f", the script {chosen.reaction} at a notice" * bool(chosen.reaction)
+        + f", racks {' '.join(chosen.racks)}" * bool(chosen.racks),
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "
         f"interrupt {config.interrupt_timeout_s:g}, kill {config.kill_timeout_s:g}, "
         f"start {config.start_timeout_s:g}, rendezvous {config.rendezvous_timeout_s:g}, "

@@ -16,6 +16,7 @@ EXPECTED = {
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
     "records": (20, ("so the job goes further back",)),
     "outages": (26, ("the outage is over", "an outage has lasted", "JudgeNode")),
+    "racks": (12, (", racks ", "is lost")),
 }
 """For each family, the number of seeds by day, and the words that their traces must have."""
 

@@ -41,6 +41,7 @@ from tests.simulation.checks.machine_checks import MachineChecks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.checks.pause_checks import PauseChecks
+from tests.simulation.checks.rack_checks import RackChecks
 from tests.simulation.world.state_lineage import ROOT
 
 if TYPE_CHECKING:
@@ -86,6 +87,7 @@ class Checks:
         self.node_checks = NodeChecks(cluster, self)
         self.disk_checks = DiskChecks(cluster, self)
         self.pause_checks = PauseChecks(self)
+        self.rack_checks = RackChecks(self)
         self.machine_checks = MachineChecks(cluster, self)
         self.anomaly_checks = AnomalyChecks(cluster, self)
         self._excluded: frozenset[Slot] = frozenset()
@@ -395,6 +397,7 @@ class Checks:
             assert before is not None
             if isinstance(effect, ev.PublishPlan):
                 self._note_heard(term, before, effect.plan)
+                self.rack_checks.on_plan(before, decision.state, effect.plan)
             elif isinstance(effect, ev.KillWorker):
                 known = before.worker(effect.worker)
                 if known is not None and known.status in INSIDE:

@@ -18,6 +18,7 @@ from tests.simulation.features.jobs import (
     with_drains,
     with_growth,
     with_notices,
+    with_racks,
     with_roll_backs,
     with_updates,
 )
@@ -36,5 +37,6 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "nan": (with_nan, "steps whose gradients have a NaN"),
     "records": (with_lost_records, "sections, and records that are lost"),
     "outages": (with_outage, "a storage, a server or a service that fails"),
+    "racks": (with_racks, "three further nodes, racks with standby nodes, and their loss"),
 }
 """Each family with what it adds to a job."""

@@ -236,6 +236,7 @@ class Settings:
         has_nan: see `with_nan`.
         verify_steps: number of steps between two that are computed again; 0: there are none.
         late_boots_s: the times at which the last nodes boot. The others do so at once.
+        racks: the rack of each node. Empty: the nodes name none.
     """
 
     config: Config
@@ -264,6 +265,7 @@ class Settings:
     num_sections: int = 0
     loses_records: bool = False
     late_boots_s: tuple[float, ...] = ()
+    racks: tuple[str, ...] = ()
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0

@@ -1,4 +1,4 @@
-"""The jobs that grow, or use `resilient drain`, roll-backs and updates, with their faults.
+"""The jobs that grow, have racks, or use `resilient drain`, roll-backs and updates.
 
 An even seed gives a *calm* job, which meets only the events of its feature. More is promised for
 such a job. An odd seed adds all other faults, and puts some of them just after these events.
@@ -9,6 +9,7 @@ from random import Random
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.ext.nan.messages import NanConfig
 from tests.simulation.faults.kinds import (
     FOR_EVER_S,
@@ -19,11 +20,18 @@ from tests.simulation.faults.kinds import (
     _one,
     draw_all,
     settings,
+    with_bad_machine,
 )
 
 Job = tuple[Settings, list[InjectedFault]]
 
 _FOLLOWERS = ("leader", "leader", "crash", "wipe", "power", "pause", "answers", "cutoff", "delay")
+_MESHES_OF_RACKS = (
+    *MESHES,
+    Parallel(shard_data=2),
+    Parallel(pipeline=(3, 1), max_replicas=2),
+    Parallel(pipeline=(2, 1), shard_data=2, max_replicas=4),
+)
 
 
 def with_drains(seed: int, num_nodes: int) -> Job:
@@ -136,6 +144,45 @@ def with_updates(seed: int, num_nodes: int) -> Job:
     for event in events * rng.choice([1, 2]) * (seed % 2):
         at_s = event.at_s + rng.uniform(0.0, 8 + 8 * chosen.step_s)
         faults.append(_one(rng, rng.choice(kinds), at_s, num_nodes, 0.2))
+    return chosen, sorted(faults, key=lambda fault: fault.at_s)
+
+
+def with_racks(seed: int, num_nodes: int) -> Job:
+    """Return a job on three further nodes, all in random racks, of which up to three stand by.
+
+    It loses single nodes, pairs and whole racks, so no job is calm. Every fourth job is one of
+    another family instead, whose nodes only name their racks.
+    """
+    rng, num_nodes = Random(f"{seed}/racks"), num_nodes + 3
+    racks = tuple(rng.choices("abcd"[: rng.choice([2, 2, 3, 4])], k=num_nodes))
+    if seed % 4 == 3:
+        draw = rng.choice([with_drains, with_notices, with_growth, with_bad_machine])
+        chosen, faults = draw(seed // 4, num_nodes)
+        return dataclasses.replace(chosen, racks=racks), faults
+    chosen, max_nodes = settings(seed, num_nodes), max(num_nodes - rng.choice([0, 1, 2, 2, 3]), 2)
+    config = replace(
+        chosen.config,
+        replace=True,
+        makes_copies=True,
+        min_world_size=1,
+        min_nodes=rng.choice([max_nodes, rng.randint(1, max_nodes)]),
+        max_nodes=max_nodes,
+        min_nodes_timeout_s=600.0,
+    )
+    chosen = dataclasses.replace(
+        chosen,
+        config=config,
+        racks=racks,
+        length=None if seed % 2 else round(HURT_S / 2 / chosen.step_s),
+        memory_steps=rng.choice([1, 4, 10]),
+        parallel=rng.choice([None, None, *_MESHES_OF_RACKS]),
+    )
+    faults = draw_all(seed, chosen) if seed % 2 else []
+    for at_s in _times_s(rng):
+        of_rack = [node for node, rack in enumerate(racks) if rack == racks[int(at_s) % num_nodes]]
+        lost = rng.choice([of_rack, *(rng.sample(range(num_nodes), n) for n in (1, 1, 2, 2))])
+        fault = _one(rng, "burst", at_s, num_nodes, 0.0)
+        faults.append(dataclasses.replace(fault, arg=sum(1 << node for node in lost)))
     return chosen, sorted(faults, key=lambda fault: fault.at_s)
 
 

@@ -74,6 +74,7 @@ class SimulatedAgent:
             kill_timeout_s=cluster.settings.config.kill_timeout_s,
             ttl_s=cluster.settings.ttl_s,
             start_timeout_s=cluster.settings.config.start_timeout_s,
+            rack=host.rack,
         )
         self.state = node.initial(self._config)
         # The time for which a timer is needed, and the time for which it is set.

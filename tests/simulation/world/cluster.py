@@ -56,6 +56,8 @@ class SimulatedHost:
         self.index = index
         self.name = name
         self.num_slots = num_slots
+        self.rack = cluster.settings.racks[index] if cluster.settings.racks else ""
+        cluster.checks.rack_checks.rack_of[name] = self.rack
         self.agent: SimulatedAgent | None = None
         self.frozen_until_s = -1.0
         self.thawed_s = 0.0

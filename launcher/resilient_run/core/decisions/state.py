@@ -211,7 +211,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         records: what the job has found out and decided about each node.
         answers: the newest ones to `resilient drain`. A request may be repeated after its answer.
         serving_node: the node whose agent serves the rendezvous; "" if none does.
-        racks: the rack of each node that has named one.
+        racks: the rack of each node that has named one. Nodes that have left keep theirs.
         node_ranks: the --node-rank of each node, unless it is 0. The first ranks follow it.
         num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
             job began, including excluded slots. With a mesh, it is at most the size of the first
@@ -766,6 +766,10 @@ class JobState(Durable, frozen=True):
             if resumed < version:
                 return generation
         return -1
+
+    def racks_of(self, nodes: Iterable[str]) -> list[str]:
+        """Return the rack of each node, or "" if it has named none."""
+        return [self.racks.get(node, "") for node in nodes]
 
     def memory_of(self, node: str) -> tuple[StateCopy, ...]:
         """Return the memory checkpoints of the node, without those that the job has given up."""

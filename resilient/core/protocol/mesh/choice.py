@@ -36,21 +36,25 @@ Nothing is known about the speed of the meshes of `mesh=`, so the one with the m
    that needs the state it has. A gap in a group is filled from the same node. The method is greedy:
    the rules always hold, but the moved state is minimal only in the usual cases
    (tests/unit/protocol/test_layout.py).
-3. The stages of a replica are next to each other, in the order of the names of the nodes.
+3. With several racks, the free places are filled by the rules of protocol/racks.py. The ranks that
+   share a copy of the state stay within a rack, and so does their pipeline if it fits. With
+   `mesh=`, the groups of the last axes do.
+4. The stages of a replica are next to each other, in the order of the names of the nodes.
 """
 
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
-from itertools import chain, groupby, islice
-from operator import attrgetter, itemgetter
+from itertools import accumulate, chain, groupby, islice
+from operator import attrgetter, itemgetter, mul
 from statistics import median
 from typing import NamedTuple, TypeAlias
 
 from resilient.core.protocol.mesh.layout import Mesh, MeshLayout, Refusal
 from resilient.core.protocol.mesh.parallel import Parallel, either
 from resilient.core.protocol.model import Slot
+from resilient.core.protocol.racks import assign
 
 TENSOR_EFFICIENCY = 0.9
 """The part of its speed that a slot keeps with each doubling of the tensor-parallel degree."""
@@ -64,6 +68,7 @@ def choose(
     alive: Mapping[str, Collection[int]],
     last: MeshLayout | None = None,
     node_ranks: Mapping[str, int] | None = None,
+    racks: Mapping[str, str] | None = None,
 ) -> MeshLayout | Refusal:
     """Return the fastest allowed mesh for these slots, with the slot of each rank.
 
@@ -71,14 +76,16 @@ def choose(
         alive: for each node, the local ranks of its slots that may have a rank, in any order.
         last: the mesh of the last generation. The place of a slot in it says which state the slot
             has. It may contain slots that are gone.
-        node_ranks: the nodes are ordered by these numbers, which default to 0, and then by name.
+        node_ranks: the nodes are ordered by these numbers, which default to 0, and then by rack and
+            name.
+        racks: the rack of each node that has named one, including the nodes that are gone.
 
     Invariants:
         each slot has at most one rank; a tensor-parallel group is on one node; the same arguments
         give the same result; an additional slot never lowers the throughput.
     """
-    given = node_ranks or {}
-    nodes = sorted(alive, key=lambda node: (given.get(node, 0), node))
+    given, racks = node_ranks or {}, racks or {}
+    nodes = sorted(alive, key=lambda node: (given.get(node, 0), racks.get(node, ""), node))
     here = {node: sorted(set(alive[node])) for node in nodes if alive[node]}
     found = fastest(parallel, {node: len(ranks) for node, ranks in here.items()})
     if isinstance(found, Refusal):
@@ -87,7 +94,8 @@ def choose(
     ground = _survey(here, last)
     if last is not None and last.mesh == mesh and _is_of(last, ground.slots):
         return replace(last, throughput=throughput)
-    ranks = _place(mesh, ground, last, spreads_replicas=not parallel.shard_data)
+    has_racks = len({racks.get(node) for node in here}) > 1
+    ranks = _place(parallel, mesh, ground, last, racks if has_racks else {})
     has_rank = bytearray(len(ground.slots))
     for number in ranks:
         has_rank[number] = 1
@@ -352,10 +360,14 @@ def _is_of(layout: MeshLayout, slots: list[Slot]) -> bool:
 
 
 def _place(
-    mesh: Mesh, ground: _Ground, last: MeshLayout | None, *, spreads_replicas: bool
+    parallel: Parallel,
+    mesh: Mesh,
+    ground: _Ground,
+    last: MeshLayout | None,
+    racks: Mapping[str, str],
 ) -> list[int]:
     """Return the numbers of the slots in the order of their ranks."""
-    grid = _Grid(mesh, ground.node, last)
+    grid = _Grid(mesh, ground, last, racks)
     numbers = range(len(ground.slots))
     if last is None:
         groups = [group for of in _by_node(numbers, ground) for group in _cut(of, mesh.tp)]
@@ -364,10 +376,22 @@ def _place(
     else:
         again = (_cut_again(of, mesh.tp, ground, last) for of in _by_node(numbers, ground))
         groups = grid.keep(list(chain.from_iterable(again)))
-    grid.fill(groups)
-    if spreads_replicas and mesh.dp > 1:
+    if racks:
+        grid.fill_by_rack(groups, *_rack_groups(parallel, mesh))
+    else:
+        grid.fill(groups)
+    if not parallel.shard_data and mesh.dp > 1:
         grid.separate_replicas()
     return list(chain.from_iterable(numbers for _, numbers in grid.places))
+
+
+def _rack_groups(parallel: Parallel, mesh: Mesh) -> tuple[int, list[int]]:
+    """Return the arguments `width` and `sizes` of `_Grid.fill_by_rack`."""
+    if parallel.listed:
+        inner = accumulate(reversed(parallel.axes_of(mesh).sizes), mul)
+        return mesh.dp, [size // mesh.tp for size in inner if size % mesh.tp == 0]
+    width = parallel.shards_of(*mesh)
+    return width, [width, width * mesh.pp]
 
 
 def _by_node(numbers: Iterable[int], ground: _Ground) -> Iterator[list[int]]:
@@ -457,8 +481,10 @@ class _Grid:
         idle: groups that have no place.
     """
 
-    def __init__(self, mesh: Mesh, node: list[int], last: MeshLayout | None) -> None:
-        self.mesh, self.node, self.last = mesh, node, last
+    def __init__(
+        self, mesh: Mesh, ground: _Ground, last: MeshLayout | None, racks: Mapping[str, str]
+    ) -> None:
+        self.mesh, self.ground, self.last, self.racks = mesh, ground, last, racks
         self.places: list[_Group] = [_NOBODY] * (mesh.pp * mesh.dp)
         self.idle: list[_Group] = []
 
@@ -485,6 +511,12 @@ class _Grid:
         holes = [
             [d for d in reversed(range(dp)) if places[p * dp + d] is _NOBODY] for p in range(pp)
         ]
+        if self.racks:  # a gap is left to a new group of its rack, if there is another gap
+            new = set(map(self._rack, others))
+            holes = [
+                sorted(of_stage, key=lambda d: self._last_rack(p * dp + d) not in new)
+                for p, of_stage in enumerate(holes)
+            ]
         stages = [self._stages_of(stage) for stage in range(last.pp)]
         turns = [0] * last.pp
         for group in moving:
@@ -510,6 +542,22 @@ class _Grid:
                 if self.places[place] is _NOBODY:
                     self.places[place] = next(rest)
         self.idle = list(rest)
+
+    def fill_by_rack(self, groups: list[_Group], width: int, sizes: list[int]) -> None:
+        """Fill the gaps so that neighbouring places get the same rack.
+
+        Args:
+            width: the number of places of one stage that come before those of the next stage.
+            sizes: the numbers of consecutive places, in this order, that belong into one rack.
+        """
+        (pp, dp, _), places = self.mesh, self.places
+        order = sorted(range(pp * dp), key=lambda place: place % dp // width)
+        free = {i: self._last_rack(at) for i, at in enumerate(order) if places[at] is _NOBODY}
+        taken = [self._rack(group) for group in places if group is not _NOBODY]
+        rest = dict(enumerate(sorted(groups, key=lambda group: group[1])))
+        for i, index in assign(free, [*map(self._rack, rest.values())], taken, sizes).items():
+            places[order[i]] = rest.pop(index)
+        self.idle = list(rest.values())
 
     def separate_replicas(self) -> None:
         """Put the replicas of each stage on at least two nodes, as far as possible.
@@ -541,7 +589,18 @@ class _Grid:
         return range(p * self.mesh.dp, (p + 1) * self.mesh.dp)
 
     def _node(self, group: _Group) -> int:
-        return self.node[group[1][0]]
+        return self.ground.node[group[1][0]]
+
+    def _rack(self, group: _Group) -> str:
+        return self.racks.get(self.ground.slots[group[1][0]].node, "")
+
+    def _last_rack(self, place: int) -> str | None:
+        """Return the rack that had this place in the last mesh; None if the place is new."""
+        (pp, dp, tp), last = self.mesh, self.last
+        p, d = divmod(place, dp)
+        if last is None or (last.pp, last.tp) != (pp, tp) or d >= last.dp:
+            return None
+        return self.racks.get(last.slots[(p * last.dp + d) * tp].node, "")
 
     def _nodes(self, p: int) -> list[int]:
         return [self._node(self.places[place]) for place in self._places_of(p)]

@@ -154,6 +154,42 @@ def test_each_fault_costs_the_steps_that_the_status_has_named(launcher, etcd, tm
     assert 6 - steps[-1] == num_lost(last["a rack is lost"])
 
 
+def test_a_pipeline_stays_in_its_rack(launcher, etcd, unbroken, tmp_path):
+    """The nodes alternate between two racks, and the other rack has the first standby node."""
+    argument, racks = "--layout=mesh", "ababab"
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "5", "9",
+        script=SCRIPT, options=("--nnodes=4:4", "--hang-timeout=off", "--spares=0"),
+    )  # fmt: skip
+
+    def start() -> None:
+        number = len(job.agents)
+        job.environment |= {"PET_RACK": racks[number], "PET_NODE_RANK": str(number)}
+        job.start()
+
+    def nodes_of(generation: int) -> list[int]:
+        return [job.agents.index(agent) for agent, _ in job.wait_held(generation, 4)]
+
+    def num_ready() -> int:
+        return sum(text.startswith("ready") for text in leader.ask_status()["standby"].values())
+
+    for _ in range(4):
+        start()
+    assert nodes_of(0) == [0, 1, 2, 3], job.seen()  # the pipelines have the ranks 0, 2 and 1, 3
+    (leader,) = (agent for agent in job.agents if agent.ask_status()["leads"])
+    start()
+    wait_until(lambda: len(leader.ask_status()["standby"]) == 1, "the first standby", job.seen)
+    start()
+    wait_until(lambda: num_ready() == 2, "the standby nodes are ready", job.seen)
+    lost = 3 if leader is job.agents[1] else 1
+    job.kill(job.agents[lost])
+    assert nodes_of(1) == [5 if node == lost else node for node in range(4)], job.seen()
+    (job.out / "crash-1-0").touch()
+    run = Run.of_agents(job.alive, job.out)
+    assert run.code == 0, job.seen()
+    assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=4))
+
+
 @pytest.mark.slow
 def test_two_neighbouring_nodes_are_lost_at_once(launcher, etcd, unbroken, tmp_path):
     """The generators of one rank were only on these nodes. The model has dropout."""

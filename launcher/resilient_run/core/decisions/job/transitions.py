@@ -26,6 +26,7 @@ from resilient.core.protocol.model import (
     Worker,
     runs_of,
 )
+from resilient.core.protocol.racks import evenly
 from resilient.core.protocol.ranks import Ranks, from_ranks, from_spans, full
 from resilient.core.protocol.ranks import count as count_ranks
 from resilient_run.core.decisions import news
@@ -189,23 +190,31 @@ def _note_asked_ranks(draft: DecisionDraft, sizes: Iterable[int]) -> None:
     draft.set(num_asked_ranks=sum(sorted(sizes)[: draft.state.config.min_nodes]) or 1)
 
 
-def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
-    """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots.
+def _first_nodes(state: JobState) -> list[str]:
+    """Return the nodes of the first plan, in the order of their ranks.
 
     The expected nodes come first, so that the processes which they bring along keep their ranks.
-    The others are ordered by --node-rank, as under torchrun, and then by their names.
+    The others are ordered by --node-rank, as under torchrun, and then by their racks and names.
+    The racks get equal shares, so that each of them keeps its further nodes as replacements.
     """
-    places = {node: index for index, node in enumerate(_expected_nodes(draft.state))}
-    node_ranks = draft.state.node_ranks
+    places = {node: index for index, node in enumerate(_expected_nodes(state))}
+    node_ranks, racks, max_nodes = state.node_ranks, state.racks, state.config.max_nodes
     order = sorted(
-        usable_nodes(draft.state),
-        key=lambda node: (places.get(node, len(places)), node_ranks.get(node, 0), node),
+        usable_nodes(state),
+        key=lambda n: (places.get(n, len(places)), node_ranks.get(n, 0), racks.get(n, ""), n),
     )
-    damaged = {slot.node for slot in draft.state.excluded}
-    avoided = {node: place for place, node in enumerate(draft.state.avoided_nodes, start=1)}
-    by_doubt = sorted(order, key=lambda node: (node in damaged, avoided.get(node, 0)))
-    best = set(by_doubt[: draft.state.config.max_nodes])
-    nodes = [node for node in order if node in best]
+    damaged = {slot.node for slot in state.excluded}
+    avoided = {node: place for place, node in enumerate(state.avoided_nodes, start=1)}
+    doubts = {node: (node in damaged, avoided.get(node, 0), node not in places) for node in order}
+    ranked = sorted(order, key=doubts.__getitem__)
+    ranked = [ranked[index] for index in evenly(state.racks_of(ranked), max_nodes)]
+    best = set(sorted(ranked, key=doubts.__getitem__)[:max_nodes])
+    return [node for node in order if node in best]
+
+
+def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
+    """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots."""
+    nodes = _first_nodes(draft.state)
     _note_asked_ranks(draft, (draft.state.nodes[node] for node in nodes))
     slots = [slot for node in nodes for slot in slots_of(draft.state, node)]
     first = draft.state.next_number

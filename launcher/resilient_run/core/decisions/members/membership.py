@@ -5,7 +5,7 @@ is a rank of the last plan. A worker that stays keeps its rank.
 """
 
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from resilient.core.protocol.model import (
@@ -18,6 +18,7 @@ from resilient.core.protocol.model import (
     Status,
     Worker,
 )
+from resilient.core.protocol.racks import assign
 from resilient.core.protocol.ranks import Ranks, count, from_ranks, full, iterate
 from resilient.core.protocol.resume_point import (
     Choice,
@@ -29,6 +30,7 @@ from resilient.core.protocol.resume_point import (
 )
 from resilient_run.core.decisions.members.standby import (
     Standby,
+    best_ready,
     idle_nodes,
     idle_workers,
     num_nodes_left,
@@ -149,12 +151,28 @@ class _Draft:
     def nodes(self) -> set[str]:
         return {slot.node for slot in self.used_slots()}
 
+    def staying_nodes(self) -> Iterator[str]:
+        """Yield the nodes of the last plan that keep a rank or an idle slot."""
+        with_ranks = (node for node, _ in self.last.by_node(self.filled | self.waiting))
+        yield from {*with_ranks, *(slot.node for slot in self.idle)}
+
     def _free_ranks(self) -> Iterator[int]:
         """Return the ranks of dropped slots, and then ranks beyond those of the last plan."""
         if self.state.keeps_size and self.state.parallel is None:
             return iterate(self.dropped)  # a new node may have more slots than the lost one
         first = max(self.last.world_size, (self.filled | self.waiting).bit_length())
         return itertools.chain(iterate(self.dropped), itertools.count(first))
+
+    def _with_ranks(self, slots: Sequence[Slot]) -> list[tuple[int, Slot]]:
+        """Return these new slots with their ranks. If possible, a rank stays in its rack."""
+        state, last = self.state, self.last
+        if not state.racks or not slots:
+            return list(zip(self._free_ranks(), slots, strict=False))
+        ranks = itertools.islice(self._free_ranks(), max(len(slots), count(self.dropped)))
+        had = {r: state.racks.get(last.members[r].slot.node, "") for r in iterate(self.dropped)}
+        free = {rank: had.get(rank) for rank in ranks}
+        found = assign(free, state.racks_of(slot.node for slot in slots))
+        return [(rank, slots[index]) for rank, index in sorted(found.items())]
 
     def add_slots(self, nodes: Sequence[str], *, waits: bool) -> None:
         """Give ranks to the unused slots of these nodes.
@@ -168,7 +186,7 @@ class _Draft:
             found = _unranked_on(self.state, set(nodes))
             free = {worker: known for worker, known in found.items() if worker not in self._taken}
             slots = [slot for slot in slots if _take(free, slot, ready=True)]
-        places = list(zip(self._free_ranks(), slots, strict=False))
+        places = self._with_ranks(slots)
         self.slots.update(places)
         self._fill(places)
         self.dropped &= ~from_ranks(self.slots)
@@ -202,9 +220,9 @@ class _Draft:
 
     def come_in(self, nodes: Sequence[Standby]) -> None:
         """Give ranks to the workers of these standby nodes."""
-        places = (place for node in nodes for place in node.ready)
-        for rank, (slot, worker) in zip(self._free_ranks(), places, strict=False):
-            self.slots[rank], self.substitutes[rank] = slot, worker
+        workers = dict(place for node in nodes for place in node.ready)
+        for rank, slot in self._with_ranks(list(workers)):
+            self.slots[rank], self.substitutes[rank] = slot, workers[slot]
         self.filled |= from_ranks(self.substitutes)
         self.dropped &= ~self.filled
         self.num_nodes += len(nodes)
@@ -218,7 +236,8 @@ def choose_members(
     A worker that is alive keeps its slot. It also keeps its rank, unless the world becomes smaller
     than this rank. The slot and the rank of a dead worker go to a ready spare on the same node, or
     else to a worker that is starting. Standby nodes that are ready join up to the maximum number of
-    nodes, and replace lost nodes first. If the world shrinks, the highest ranks fill the gaps.
+    nodes, and replace lost nodes first, if possible those of their own rack. If the world shrinks,
+    the highest ranks fill the gaps.
 
     Args:
         give_up_waiting: drop the slots that have no ready worker, because the time to wait for them
@@ -242,7 +261,8 @@ def choose_members(
         without = from_ranks(rank for node in out for rank in chosen.last.ranks_on(node))
         chosen = _Draft(state, give_up_waiting, replaces, without)
     room = max(config.max_nodes - chosen.num_nodes - len(absent), 0)
-    ready, late = _joining_nodes(state, room, sources, replaces)
+    staying = itertools.chain(chosen.staying_nodes(), absent)
+    ready, late = _joining_nodes(state, staying, room, sources, replaces)
     if absent:
         chosen.add_slots(absent, waits=waits or (bool(late_sources) and not give_up_waiting))
     if sources:
@@ -283,11 +303,12 @@ def _last_slots(state: JobState, give_up_waiting: bool) -> tuple[_Draft, bool]:
 
 
 def _joining_nodes(
-    state: JobState, room: int, sources: frozenset[str], replaces: bool
+    state: JobState, staying: Iterable[str], room: int, sources: frozenset[str], replaces: bool
 ) -> tuple[list[Standby], list[Standby]]:
     """Return the standby nodes that join now, and those that could join when they are ready.
 
     Args:
+        staying: see `best_ready`.
         room: the number of nodes that may join.
         sources: nodes that get their ranks in another way.
     """
@@ -298,7 +319,7 @@ def _joining_nodes(
         # job already, so they may get ranks.
         idle = idle_nodes(state.plan)
         standby = [one for one in standby if one.node in idle]
-    ready = [one for one in standby if one.ready][:room]
+    ready = best_ready(state, standby, staying, room)
     return ready, [one for one in standby if not one.ready][: room - len(ready)]
 
 

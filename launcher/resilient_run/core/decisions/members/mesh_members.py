@@ -56,7 +56,8 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
         return parallel or Refusal("no mesh is asked for")
     assert state.plan is not None and not chosen.waiting
     workers = dict(ready_slots(state, chosen))
-    layout = choice.choose(parallel, _by_node(workers), layout_of(state.plan), state.node_ranks)
+    last = layout_of(state.plan)
+    layout = choice.choose(parallel, _by_node(workers), last, state.node_ranks, state.racks)
     if isinstance(layout, Refusal):
         return layout
     slots, size = (*layout.slots, *layout.idle), layout.world_size

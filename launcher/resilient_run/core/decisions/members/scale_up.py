@@ -18,7 +18,12 @@ from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.model import Plan
 from resilient.core.protocol.ranks import full
 from resilient_run.core.decisions.members.placement import allowed, is_faster
-from resilient_run.core.decisions.members.standby import idle_workers, standby_nodes, usable_nodes
+from resilient_run.core.decisions.members.standby import (
+    best_ready,
+    idle_workers,
+    standby_nodes,
+    usable_nodes,
+)
 from resilient_run.core.decisions.state import GenerationState, JobState
 
 if TYPE_CHECKING:
@@ -61,8 +66,8 @@ def scale_up_due_s(state: JobState) -> float | None:
 def _payback_s(state: JobState, plan: Plan) -> float:
     """Return the time in which the waiting ranks do the work that a scale-up costs the others."""
     room = max(state.config.max_nodes - plan.num_nodes, 0)
-    ready = [len(standby.ready) for standby in standby_nodes(state) if standby.ready]
-    num_new = sum(ready[:room]) + (0 if plan.mesh is None else len(idle_workers(state)))
+    ready = [len(one.ready) for one in best_ready(state, standby_nodes(state), plan.nodes, room)]
+    num_new = sum(ready) + (0 if plan.mesh is None else len(idle_workers(state)))
     set_up_s = max(state.generation.entry_s - (state.usual_step_s or 0.0), 0.0)
     return set_up_s * plan.world_size / max(num_new, 1)
 
@@ -105,7 +110,7 @@ def _losses_of_a_faster_mesh(state: JobState, plan: Plan) -> int | None:
     parallel = allowed(state)
     candidates = [(state.records[slot.node].num_losses, slot) for slot in idle_workers(state)]
     room = max(state.config.max_nodes - plan.num_nodes, 0)
-    for standby in [node for node in standby_nodes(state) if node.ready][:room]:
+    for standby in best_ready(state, standby_nodes(state), plan.nodes, room):
         lost = state.records[standby.node].num_losses
         candidates += [(lost, slot) for slot, _ in standby.ready]
     if not candidates or not isinstance(parallel, Parallel):

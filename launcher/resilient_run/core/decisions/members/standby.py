@@ -4,10 +4,12 @@ A standby node has a ready worker in each of its slots, so that it can take the 
 at once.
 """
 
-from collections.abc import Collection, Iterator
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from resilient.core.protocol.model import Plan, Slot, Status, Worker
+from resilient.core.protocol.racks import turns
 from resilient.core.protocol.ranks import Ranks, from_ranks, iterate
 from resilient_run.core.decisions.state import JobState
 
@@ -78,6 +80,30 @@ def standby_nodes(state: JobState) -> list[Standby]:
         found,
         key=lambda one: (one.num_excluded, -one.held_step, order.index(fitness.get(one.node))),
     )
+
+
+def best_ready(
+    state: JobState, standby: Iterable[Standby], staying: Iterable[str], room: int
+) -> list[Standby]:
+    """Return at most `room` of these standby nodes that are ready.
+
+    Among equally healthy nodes, those come first whose rack has lost a node. Then the racks with
+    the fewest nodes follow, because the copies of a rack with more than half of them are not safe.
+    A newer state counts less, because a node without a rank can give it as a donor.
+
+    Args:
+        staying: the nodes that have ranks in the next plan anyway.
+    """
+    ready = [one for one in standby if one.ready]
+    if state.racks and state.plan is not None and len(ready) > room:
+        fitness, had = state.fitness, Counter(state.racks_of(state.plan.nodes))
+        doubts = {one.node: (one.num_excluded, fitness.get(one.node) is False) for one in ready}
+        nodes = sorted(doubts, key=doubts.__getitem__)
+        racks = state.racks_of(nodes)
+        in_turn = zip(nodes, racks, turns(racks, state.racks_of(staying)), strict=True)
+        needs = {node: (turn >= had[rack], turn) for node, rack, turn in in_turn}
+        ready.sort(key=lambda one: (doubts[one.node], needs[one.node]))
+    return ready[:room]
 
 
 def num_nodes_left(state: JobState, dropped: Ranks) -> int:
