@@ -1071,6 +1071,12 @@ def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
     return False
 
 
+@mistake((stop_requests, "_is_needed"), seed=0, family="drains")
+def lets_the_store_of_the_ranks_go(right: Callable[..., bool], state: JobState, node: str) -> bool:
+    """A leader that is drained leaves while the next generation meets at its store."""
+    return right(replace(state, store_node=""), node)
+
+
 # ---------------------------------------------------------------- growth
 
 

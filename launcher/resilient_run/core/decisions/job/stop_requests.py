@@ -11,7 +11,8 @@ in three steps:
 1. The generation is paused, unless it has ended anyway. From now on, the node is *leaving*.
 2. The next plan gives it no rank. If only its workers have a shard, they are donors. If this plan
    has to wait, they give their state to other workers at once (departures.py).
-3. It is *released* when the job does not need its state any more.
+3. It is *released* when the job does not need its state any more. The leader also stays until the
+   next generation has made a step, because the ranks meet at its store.
 
 If the whole job stops before the third step, the node stays, and writes its part of the last step.
 If no other copy and no checkpoint is left while the node is still there, it gets ranks for one more
@@ -321,7 +322,7 @@ def _is_needed(state: JobState, node: str) -> bool:
         return True
     # The ranks meet at its store, and some of their groups connect only in the first step.
     is_starting = state.phase in (Phase.RESTORING, Phase.RUNNING) and not state.generation.stepped
-    if is_starting and node == state.store_node and node in state.records.preempted:
+    if is_starting and node == state.store_node:
         return True
     if state.phase is Phase.RUNNING:
         return False
