@@ -161,6 +161,8 @@ def journal_line(line: bytes) -> bytes:
     for gone in b'"source":"arena"', b'"source":"prepared"':
         line = line.replace(gone, b'"source":"copy"')
     value = msgspec.json.decode(line)
+    if value["event"]["type"] == "CommitsChosen":  # no decision and no report depends on it
+        value["event"] = {"type": "TimePassed"}
     for message in (value["event"], *value["effects"]):
         if message["type"] in ("ReleaseRequested", "AnswerRelease"):
             message.setdefault("command", 0)

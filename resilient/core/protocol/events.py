@@ -155,20 +155,6 @@ class WorkerStepped(Event, FromWorker, frozen=True):
     state_bytes: int = 0
 
 
-class CommitsChosen(Event, FromWorker, frozen=True):
-    """The ranks have changed to sparse commits, or back. Each generation begins without them. Only
-    rank 0 reports this, and it is only written to the journal. See `CopyInterval`."""
-
-    worker: Worker
-    generation: int
-    num_steps: int
-    copy_s: float
-    step_s: float
-    between_s: float
-    commit_s: float
-    is_sparse: bool
-
-
 class ScriptStepped(Event, FromWorker, frozen=True):
     """Rank 0 of an unmodified script has made its first optimizer step. Only the report needs this.
 

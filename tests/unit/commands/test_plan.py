@@ -14,6 +14,7 @@ from resilient_run.commands import tools
 from resilient_run.commands.plan import poisson_interval
 from resilient_run.commands.tools import main
 from resilient_run.report.cost_model import goodput, in_repair, quantile
+from resilient_run.report.journal import read_journal
 from tests.unit.report.journals import ROOT, Job
 
 HOUR, DAY = 3600, 86400
@@ -192,7 +193,13 @@ def test_a_journal_of_an_older_release_gives_the_size_of_the_state(plan, tmp_pat
     job.start()
     job.feed(2.0, ev.PaceMeasured(2.0))
     job.feed(3.0, ev.WorkerStepped(job.worker(0), 0, 2, state_bytes=8116))
-    job.feed(4.0, ev.CommitsChosen(job.worker(0), 0, 90, 0.75, 2.0, 1e4, 0.5, is_sparse=True))
+    with job.path.open("a") as journal:
+        event = {"type": "CommitsChosen", "worker": ["n0", 0], "generation": 0, "is_sparse": True}
+        print(
+            json.dumps({"now": 4.0, "event": event, "phase": "running", "effects": []}),
+            file=journal,
+        )
+    assert not read_journal(str(job.path)).damaged_lines
     inputs = plan(str(job.path))["inputs"]
     assert inputs["state"]["value"] == 8116
 

@@ -89,7 +89,6 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         HealthRestored(Slot("n0", 0)),
         NodeTested("n0", 1, NodeResult()),
         ev.Warned("slow kernel", "each commit takes longer"),
-        ev.CommitsChosen(W0, 0, 400, 0.02, 0.01, 1e6, 0.005, True),
         HealthNoted("n0", "host.shm", "warn", "host.shm: 64.0 MiB of 64.0 MiB free"),
         Persisted(W0, 5),
         ev.DrainRequested(15),

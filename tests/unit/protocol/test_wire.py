@@ -75,7 +75,6 @@ FROM_WORKER: list[wire.Message] = [
     ev.WorkerRestored(wire.SELF, 1, 0.5),
     ev.WorkerRestored(wire.SELF, 1),
     ev.WorkerStepped(wire.SELF, 1, 41),
-    ev.CommitsChosen(wire.SELF, 1, 400, 0.02, 0.01, 1e6, 0.005, True),
     ev.SizeFixed(wire.SELF, 1, "loader divides the data itself"),
     ev.WorkerInterrupted(wire.SELF, 1, 40, STATE_COPIES, 30),
     ev.WorkerFailed(wire.SELF, 1, 40, ERROR, True, STATE_COPIES),

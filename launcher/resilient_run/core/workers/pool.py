@@ -423,7 +423,6 @@ class WorkerPool:
                 ev.WorkerJoined()
                 | ev.WorkerRestored()
                 | ev.SizeFixed()
-                | ev.CommitsChosen()
                 | ev.ScriptStepped()
                 | ev.StateKept()
             ):

@@ -371,7 +371,6 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.PaceMeasured: _always(on_pace),
     ev.RoomForSpares: _always(on_room_for_spares),
     ev.Warned: _always(_no),
-    ev.CommitsChosen: _always(_no),
     ev.ScriptStepped: _always(_no),
     ev.DrainRequested: _always(AtOnce(handle_requests)),
     ev.SignalHeld: _always(AtOnce(note_held_signals)),

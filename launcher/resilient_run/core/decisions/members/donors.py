@@ -2,9 +2,9 @@
 
 **An exclusion takes ranks away, but no state.** A copy counts wherever it is: in an excluded slot,
 on a barred node, on a node that leaves, or on a standby node. If no member has it, its worker
-becomes a *donor*, which sends it to a rank before the generation begins. A donor trains no step,
-and compares its copy with the checksums of the commit. If only the memory of a node has a copy, the
-job starts a *reader* there, which is a worker that gets no rank.
+becomes a *donor*, which sends it to a rank before the generation begins. A donor trains no step.
+If only the memory of a node has a copy, the job starts a *reader* there, which is a worker that
+gets no rank.
 
 Such hardware is often broken, so the job must not depend on it. After two failed hand-overs, it
 continues from an older step if it has one.
