@@ -71,7 +71,8 @@ from resilient_run.core.decisions.members import donors, membership, next_member
 from resilient_run.core.decisions.members.membership import Membership
 from resilient_run.core.decisions.policy import FaultVerdict
 from resilient_run.core.decisions.records import NodeRecords
-from resilient_run.core.decisions.state import Ending, JobState, WorkerState
+from resilient_run.core.decisions.roster import WorkerState
+from resilient_run.core.decisions.state import Ending, JobState
 from resilient_run.ext.machines import blame as machines
 from resilient_run.ext.machines import exchange, inspection, node_test, trials
 from resilient_run.ext.machines.messages import OpenTrials

@@ -23,7 +23,8 @@ from resilient.core.protocol.model import (
 )
 from resilient.core.protocol.resume_point import groups_of
 from resilient_run.core.decisions.job import coordinator
-from resilient_run.core.decisions.state import JobState, Roster
+from resilient_run.core.decisions.roster import Roster
+from resilient_run.core.decisions.state import JobState
 
 WIDTHS = (0, 1, 2, 17, 64, 300)
 

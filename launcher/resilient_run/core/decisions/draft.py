@@ -28,7 +28,8 @@ from resilient.core.protocol.model import (
 )
 from resilient.core.protocol.ranks import Ranks, bit, from_ranks, iterate
 from resilient.core.protocol.resume_point import alone
-from resilient_run.core.decisions.state import JobState, Roster, WorkerState
+from resilient_run.core.decisions.roster import Roster, WorkerState
+from resilient_run.core.decisions.state import JobState
 
 _Table = Literal[
     "nodes",

@@ -40,7 +40,8 @@ from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.members.membership import Membership
 from resilient_run.core.decisions.members.next_members import Found
 from resilient_run.core.decisions.news import Repetition
-from resilient_run.core.decisions.state import Drain, Ending, JobState, WorkerState
+from resilient_run.core.decisions.roster import WorkerState
+from resilient_run.core.decisions.state import Drain, Ending, JobState
 
 RETURNED = "the job has returned to an earlier step, and trains again"
 """The `Policy.obstacle` of each policy that takes the job back."""

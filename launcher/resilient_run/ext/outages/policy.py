@@ -25,12 +25,8 @@ from resilient_run.core.decisions.faults.verdict import explained_cause
 from resilient_run.core.decisions.job.ending import end
 from resilient_run.core.decisions.job.orders import staff
 from resilient_run.core.decisions.policy import Act, FaultVerdict, Policy, with_resume_point
-from resilient_run.core.decisions.state import (
-    GenerationPart,
-    JobState,
-    RecoveryPart,
-    WorkerState,
-)
+from resilient_run.core.decisions.roster import WorkerState
+from resilient_run.core.decisions.state import GenerationPart, JobState, RecoveryPart
 from resilient_run.ext.outages import origin, restarts
 from resilient_run.ext.outages.back_offs import (
     FIRST_BACK_OFF_S,

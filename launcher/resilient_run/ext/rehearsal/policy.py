@@ -6,7 +6,7 @@ from resilient.ext.rehearsal.messages import RehearsalExit
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.orders import staff
 from resilient_run.core.decisions.policy import Policy
-from resilient_run.core.decisions.state import WorkerState
+from resilient_run.core.decisions.roster import WorkerState
 
 
 class RehearsalPolicy(Policy):

@@ -21,7 +21,8 @@ from resilient.core.protocol.model import (
     runs_of,
 )
 from resilient.ext.machines.messages import Remedy, WorkMeasured
-from resilient_run.core.decisions.state import JobState, WorkerState
+from resilient_run.core.decisions.roster import WorkerState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines.speed.slow_ranks import (
     SlownessReport,
     SlowRanks,

@@ -44,15 +44,8 @@ from resilient_run.core.decisions.policy import (
     tell,
 )
 from resilient_run.core.decisions.records import Departure
-from resilient_run.core.decisions.state import (
-    Durable,
-    GenerationState,
-    JobState,
-    Roster,
-    WorkerState,
-    shows_checkpoint,
-    unranked_state_of,
-)
+from resilient_run.core.decisions.roster import Roster, WorkerState, unranked_state_of
+from resilient_run.core.decisions.state import Durable, GenerationState, JobState, shows_checkpoint
 
 _LEAVING = (ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 _WAS_GONE = "it was gone before this leader took over"

@@ -9,7 +9,8 @@ from resilient.core.protocol.ranks import full
 from resilient_run.core.decisions.policy import (
     policies,
 )
-from resilient_run.core.decisions.state import JobState, Roster
+from resilient_run.core.decisions.roster import Roster
+from resilient_run.core.decisions.state import JobState
 
 _FOR_PLAN = {
     WaitKind.NODES,

@@ -23,7 +23,8 @@ from resilient_run.core.decisions.members.standby import slots_of
 from resilient_run.core.decisions.policy import (
     policies,
 )
-from resilient_run.core.decisions.state import PAUSE_SHARE, JobState, WorkerState
+from resilient_run.core.decisions.roster import WorkerState
+from resilient_run.core.decisions.state import PAUSE_SHARE, JobState
 
 MAX_SPARE_DEATHS = 3
 _OWN_FAULTS = (FaultKind.RAISED, FaultKind.DEVICE, FaultKind.DIED, FaultKind.COLLECTIVE)

@@ -92,14 +92,13 @@ from resilient_run.core.decisions.policy import (
     tell,
 )
 from resilient_run.core.decisions.records import Departure
+from resilient_run.core.decisions.roster import Roster, WorkerState
 from resilient_run.core.decisions.state import (
     Drain,
     Ending,
     GenerationState,
     JobState,
     RecoveryState,
-    Roster,
-    WorkerState,
 )
 
 if TYPE_CHECKING:

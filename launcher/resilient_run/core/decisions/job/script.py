@@ -22,7 +22,8 @@ from resilient_run.core.decisions.job.orders import SIGTERM, kill_if_late, termi
 from resilient_run.core.decisions.members.scale_up import script_scale_up_due_s
 from resilient_run.core.decisions.members.standby import usable_nodes
 from resilient_run.core.decisions.policy import policies
-from resilient_run.core.decisions.state import JobState, RecoveryState, Roster
+from resilient_run.core.decisions.roster import Roster
+from resilient_run.core.decisions.state import JobState, RecoveryState
 
 PROGRESS_S = 600.0
 """The time that an attempt must have spent in its steps to count as progress."""

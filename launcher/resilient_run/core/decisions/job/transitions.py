@@ -61,7 +61,8 @@ from resilient_run.core.decisions.policy import (
     policies,
     tell,
 )
-from resilient_run.core.decisions.state import GenerationState, JobState, Roster
+from resilient_run.core.decisions.roster import Roster
+from resilient_run.core.decisions.state import GenerationState, JobState
 
 if TYPE_CHECKING:
     from resilient_run.core.decisions.job import departures

@@ -38,7 +38,8 @@ from resilient_run.core.decisions.members.standby import (
     standby_nodes,
     usable_nodes,
 )
-from resilient_run.core.decisions.state import JobState, WorkerState
+from resilient_run.core.decisions.roster import WorkerState
+from resilient_run.core.decisions.state import JobState
 
 
 @dataclass(frozen=True)

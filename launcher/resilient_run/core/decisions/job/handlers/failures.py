@@ -53,9 +53,7 @@ from resilient_run.core.decisions.policy import (
     policies,
     tell,
 )
-from resilient_run.core.decisions.state import (
-    WorkerState,
-)
+from resilient_run.core.decisions.roster import WorkerState
 
 
 @of_ranks

@@ -35,10 +35,8 @@ from resilient_run.core.decisions.job.stop_requests import (
 from resilient_run.core.decisions.policy import (
     tell,
 )
-from resilient_run.core.decisions.state import (
-    shows_checkpoint,
-    unranked_state_of,
-)
+from resilient_run.core.decisions.roster import unranked_state_of
+from resilient_run.core.decisions.state import shows_checkpoint
 
 
 def _note_place(draft: DecisionDraft, event: ev.NodeJoined) -> None:
