@@ -54,7 +54,7 @@ class World(Scenario):
         self.effects: list[ev.Effect] = []
         self.starting: list[Worker] = []
         self.dies: set[Slot] = set()
-        self.reason = ""
+        self.reason = self.leader = ""
         for name in "abcdefgh"[:num_nodes]:
             self.join(name)
         if self.state.plan is None:
@@ -81,7 +81,7 @@ class World(Scenario):
         self.reason = decision.reason
         for effect in decision.effects:
             if isinstance(effect, ev.OpenStore):
-                self.tell(ev.StoreOpened(effect.generation, "h", 1))
+                self.tell(ev.StoreOpened(effect.generation, "h", 1, self.leader))
             elif isinstance(effect, ev.StartWorker):
                 self.starting.append(effect.worker)
             elif isinstance(effect, ev.KillWorker):
@@ -768,3 +768,44 @@ def test_the_idle_nodes_of_a_mesh_help_to_pay_for_a_scale_up() -> None:
     world.begin(2)
     world.join("e")
     assert scale_up_due_s(world.state) == 12 * 4 / (2 + 2)
+
+
+def in_racks(racks: str, parallel: Parallel | None, max_nodes: int) -> World:
+    """Return a job on the nodes a, b, ... in these racks, which have all come before its start."""
+    world = World(0, parallel, Config(num_spares=0, min_nodes=max_nodes, max_nodes=max_nodes))
+    pairs = enumerate(zip("abcdefgh", racks, strict=False), 1)
+    *early, last = (ev.NodeJoined(node, 2, number, rack=rack) for number, (node, rack) in pairs)
+    world.state = coordinator.note(world.state, early, 0.0)[0].state
+    world.tell(last)
+    world.tell(ev.StoreOpened(0, "h", 1))
+    world.begin(1)
+    return world
+
+
+@pytest.mark.parametrize("parallel", [None, Parallel(shard_data=4)])
+def test_each_rack_replaces_its_own_nodes(parallel: Parallel | None) -> None:
+    world = in_racks("yxyxyx", parallel, 4)
+    assert "".join(world.plan.nodes) == "bdac"
+    world.lose("d")
+    world.lose("a")
+    world.out(5)
+    assert "".join(world.plan.nodes) == "bfec"
+
+
+def test_a_replacement_from_another_rack_comes_from_the_smallest() -> None:
+    world = in_racks("xxxyyzz", None, 4)
+    assert "".join(world.plan.nodes) == "abde"
+    world.lose("e")
+    world.out(5)
+    assert "".join(world.plan.nodes) == "abdf"
+
+
+def test_a_drained_leader_serves_its_store_until_the_first_step() -> None:
+    world = in_racks("xxx", None, 2)
+    world.leader = "a"
+    world.tell(ev.StoreOpened(1, "h", 1, "a"))
+    world.tell(ev.ReleaseRequested("a", "b", 1))
+    world.out(5)
+    assert "a" not in world.plan.nodes and not world.shown(ev.Release)
+    world.begin(6)
+    assert world.shown(ev.Release) == ["release a"]
