@@ -1072,7 +1072,7 @@ def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
     return False
 
 
-@mistake((stop_requests, "_is_needed"), seed=0, family="drains")
+@mistake((stop_requests, "_is_needed"), seed=2, family="drains")
 def lets_the_store_of_the_ranks_go(right: Callable[..., bool], state: JobState, node: str) -> bool:
     """A leader that is drained leaves while the next generation meets at its store."""
     return right(replace(state, store_node=""), node)
@@ -1095,25 +1095,25 @@ def grows_without_a_pause(right: Callable[..., None], draft: DecisionDraft, reas
 # ---------------------------------------------------------------- racks
 
 
-@mistake((membership, "best_ready"), seed=0, family="racks")
+@mistake((membership, "best_ready"), seed=34, family="racks")
 def takes_any_standby_node(right: Callable[..., Any], state: JobState, *rest: Any) -> Any:
     """The first standby node replaces a lost one, whatever its rack is."""
     return right(replace(state, racks={}), *rest)
 
 
-@mistake((membership, "assign"), (choice, "assign"), seed=0, family="racks")
+@mistake((membership, "assign"), (choice, "assign"), seed=2, family="racks")
 def gives_a_node_any_ranks(right: Callable[..., Any], free: Any, *rest: Any) -> Any:
     """The nodes that join do not get the ranks that their racks have lost."""
     return right(dict.fromkeys(free), *rest)
 
 
-@mistake((choice, "assign"), seed=0, family="racks")
+@mistake((choice, "assign"), seed=26, family="racks")
 def ignores_the_groups_of_a_mesh(right: Callable[..., Any], *arguments: Any) -> Any:
     """The ranks follow the racks, although a rack ends in the middle of a group."""
     return right(*arguments[:3])
 
 
-@mistake((recovery, "_with_racks"), seed=0, family="racks")
+@mistake((recovery, "_with_racks"), seed=2, family="racks")
 def keeps_copies_in_their_rack(right: Callable[..., Any], state: JobState, plan: Any) -> Any:
     """Each node sends its copies to the node with the next ranks."""
     return plan

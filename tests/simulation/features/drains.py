@@ -126,7 +126,7 @@ class Drains:
             step = max(cluster.lineage.steps)
             text = f"{name} resumes from {plan.resume_point.step}, not from {step}"
             cluster.checks.ensure(plan.resume_point.step == step, "a drain loses no step", text)
-            last = max(cluster.checks.plans)
+            last = plan.generation - 1
             text = f"{name} follows generation {last}, which has made no step"
             has_stepped = last in cluster.lineage.generations
             cluster.checks.ensure(has_stepped, "a drain needs no recovery", text)
