@@ -17,11 +17,13 @@ pytestmark = pytest.mark.any_device
 
 SCRIPT = Path(__file__).with_name("set_up_script.py")
 KILL, KILL_1 = "kill:rank=0,step=5", "kill:rank=1,step=5"
+AT_CHECKPOINT = "kill:rank=0,step=4"  # the tensors of the survivor are those of the checkpoint
 PUT_OFF, FILLED = [True, False, True], [False] * 3  # the script reads the second weight
 
 CASES = {  # the words for the script, the faults, and the last call of ranks 0 and 1
     "ddp": ([], [KILL], PUT_OFF, PUT_OFF),
-    "on device": (["on device", "patches"], [KILL], PUT_OFF, PUT_OFF),
+    "at a checkpoint": ([], [AT_CHECKPOINT], PUT_OFF, PUT_OFF),
+    "on device": (["on device", "patches"], [AT_CHECKPOINT], PUT_OFF, PUT_OFF),
     "fsdp": (["fsdp", "patches"], [KILL], PUT_OFF, PUT_OFF),
     "build": (["build"], [KILL], [True] * 3, FILLED),
     "a seed for each rank": (["seeds"], [KILL], FILLED, PUT_OFF),
@@ -63,7 +65,7 @@ def test_a_recovery_puts_fills_off(
     calls = list(map(json.loads, (tmp_path / "calls.jsonl").read_text().splitlines()))
     by_rank = [[call for call in calls if call["rank"] == rank] for rank in range(2)]
     assert [its[-1]["pending"] for its in by_rank] == pending
-    if pending[1] == PUT_OFF and "fsdp" not in words:  # the survivor keeps its memory
+    if faults == [AT_CHECKPOINT]:  # the survivor keeps its memory
         assert by_rank[1][0]["address"] == by_rank[1][1]["address"]
 
 
