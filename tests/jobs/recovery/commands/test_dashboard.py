@@ -8,6 +8,7 @@ import pytest
 
 from resilient_run.commands.tools import main as resilient_command
 from tests.jobs.recovery.harness import kill_at_once
+from tests.support.incidents import incident_rows
 from tests.support.waiting import wait_until
 
 playwright = pytest.importorskip("playwright.sync_api")
@@ -59,7 +60,7 @@ def wait_for_text(page, selector: str, text: str | re.Pattern[str]) -> None:
     wait_until(page.locator(selector, has_text=text).first.is_visible, f"{text} in {selector}")
 
 
-def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
+def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path, capsys):
     """To see the screenshots, run pytest with `-o tmp_path_retention_policy=all`."""
     end = tmp_path / "end"
     script = launcher.script(SCRIPT)
@@ -72,7 +73,9 @@ def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     kill_at_once(job, 1)
     wait_for_text(page, "#incidents .cause", "rank 1 died (SIGKILL)")
     job.wait_until(lambda: "recovered in" in job.output(), "the recovery has ended")
-    wait_for_text(page, "#incidents .cost", re.findall("recovered in (.*)", job.output())[0])
+    assert resilient_command(["report", str(job.process.logs)]) == 0
+    (incident,) = incident_rows(capsys.readouterr().out)  # its cost includes the repeated steps
+    wait_for_text(page, "#incidents .cost", incident.cost)
     wait_for_text(page, "#incidents .remedy", "new process")
     wait_for_text(page, "#machines td", page.inner_text("#incidents .machine"))
     wait_for_text(page, "#pace .flag", "1")
