@@ -15,6 +15,7 @@ from resilient_run.core.agent.control import (
     ControlSocket,
     DrainCommand,
     Respond,
+    SaveCommand,
 )
 from resilient_run.core.agent.service import AgentService, Handlers
 from resilient_run.options import Options
@@ -24,7 +25,7 @@ class CommandService(AgentService):
     """It is the last service, because a drain waits until the node leaves."""
 
     def __init__(self, options: Options, agent: AgentContext) -> None:
-        self._services = agent.services
+        self._services, self._can_save = agent.services, bool(options.checkpoint_dir)
         self._drains = DrainRequests(options.node, agent.pump.ask_leader)
         self._handlers: dict[type[Any], CommandHandler] = {}
         self._socket = ControlSocket(agent.run_directory, self._handlers)
@@ -41,13 +42,18 @@ class CommandService(AgentService):
                 await handler(command, respond)
 
     def commands(self) -> Mapping[type[Any], CommandHandler]:
-        return {DrainCommand: self._drains.serve}
+        refusal = {} if self._can_save else {SaveCommand: _refuse_save}
+        return {DrainCommand: self._drains.serve, **refusal}
 
     def effects(self) -> Handlers:
         return {ev.AnswerRelease: self._drains.answer}
 
     async def close(self) -> None:
         self._socket.close(asyncio.get_running_loop())
+
+
+async def _refuse_save(command: SaveCommand, respond: Respond) -> None:
+    respond(ControlReply("the job cannot save, because it was started without --checkpoint-dir", 1))
 
 
 class DrainRequests:

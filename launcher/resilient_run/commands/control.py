@@ -1,7 +1,7 @@
-"""The commands that change a running job: `resilient drain` and `resilient update`.
+"""The commands for a running job: `resilient drain`, `resilient save` and `resilient update`.
 
-Each asks an agent of the job on this machine, and this agent asks the leader. The decisions are in
-decisions/job/stop_requests.py and ext/updates/switching.py.
+Each asks an agent of the job on this machine. The work is done in decisions/job/stop_requests.py,
+ext/storage/saves.py and ext/updates/switching.py.
 """
 
 import argparse
@@ -19,7 +19,13 @@ from resilient.core.stderr import one_line, say
 from resilient.errors import ConfigError
 from resilient_run import values
 from resilient_run.commands.report import connect, running_jobs
-from resilient_run.core.agent.control import SOCKET_NAME, UNKNOWN, ControlReply, DrainCommand
+from resilient_run.core.agent.control import (
+    SOCKET_NAME,
+    UNKNOWN,
+    ControlReply,
+    DrainCommand,
+    SaveCommand,
+)
 from resilient_run.ext.updates.command import MAX_NUMBER, UpdateCommand
 
 PROBATION_STEPS = 20
@@ -38,6 +44,16 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     drain.add_argument("node", metavar="NODE", help="the name of the node, or of its machine")
     drain.set_defaults(command=_drain)
+    save = commands.add_parser(
+        "save",
+        help="write a checkpoint of a running job now",
+        description="Let a running job write a checkpoint of its present step or of one of the "
+        "next ones, without a stop. Run this command on any node of the job. It prints the path of "
+        "the checkpoint when that is complete, even if a fault comes in between.",
+        epilog="Exit code: 0 if the checkpoint is complete; 1 if the job cannot write it; 2 if no "
+        "job is found; 3 if resilient-run has ended on this node before it knew the result.",
+    )
+    save.set_defaults(command=_save)
     update = commands.add_parser(
         "update",
         help="give a running job the code that is on disk now",
@@ -75,7 +91,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="accept changed configuration files with such names: the old code does not read them",
     )
     update.set_defaults(command=_update)
-    for parser in drain, update:
+    for parser in drain, save, update:
         parser.add_argument(
             "logdir",
             type=values.path,
@@ -89,6 +105,11 @@ def _drain(arguments: argparse.Namespace) -> int:
     name = one_line(arguments.node)[:300]
     lost = ControlReply(f"{_HAS_ENDED} whether {name} leaves", 1)
     return _send(DrainCommand(name), arguments.logdir, lost)
+
+
+def _save(arguments: argparse.Namespace) -> int:
+    text = f"{_HAS_ENDED} the result: resilient checkpoints DIR lists what the job has written"
+    return _send(SaveCommand(), arguments.logdir, ControlReply(text, UNKNOWN))
 
 
 def _update(arguments: argparse.Namespace) -> int:
@@ -106,7 +127,7 @@ def _update(arguments: argparse.Namespace) -> int:
         raise
 
 
-def _send(command: DrainCommand | UpdateCommand, logdir: str | None, lost: ControlReply) -> int:
+def _send(command: msgspec.Struct, logdir: str | None, lost: ControlReply) -> int:
     """Print the replies to a command, and return its exit code. lost: stands for a missing one."""
     with ExitStack() as stack:
         agent = _agent(stack, _run_directories(logdir))

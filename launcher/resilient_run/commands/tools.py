@@ -5,6 +5,7 @@
     resilient report LOGDIR         show the incidents of a training, and the time lost
     resilient status [LOGDIR]       the same for a running job, with the step of each rank
     resilient drain NODE [LOGDIR]   take a node out of a running job, without losing a step
+    resilient save [LOGDIR]         write a checkpoint of a running job now, and print its path
     resilient update [LOGDIR]       give a running job the code that is on disk now
     resilient plan --nodes N        estimate what failures will cost a job, and how to set it up
     resilient doctor                check whether this node can train, and say what to do if not
@@ -14,9 +15,9 @@
     resilient export CHECKPOINT OUT write the trained module to a .safetensors or .pt file
 
 The exit code is 0, or 1 if a run differs, if a checkpoint is damaged, if the node should not train,
-if it cannot leave, or if the job keeps its old code. It is 2 after a mistake of the user, which one
-line describes. It is 3 if the result of an update is not known. `resilient adapt` has the exit
-code of its job or its program.
+if it cannot leave, or if the job cannot save or keeps its old code. It is 2 after a mistake of the
+user, which one line describes. It is 3 if the result of a save or an update is not known.
+`resilient adapt` has the exit code of its job or its program.
 """
 
 import argparse

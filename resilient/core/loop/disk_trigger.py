@@ -4,6 +4,7 @@ A step is written if it is a multiple of `--checkpoint-every` or of `--checkpoin
 each rank can tell by itself, or if it is time. Clocks differ, so **only rank 0 looks at the time.**
 It asks for a checkpoint with a bit in the vote of a step. All ranks have read this bit before their
 next vote, and write the step of that vote. So a healthy step has no further collective or wait.
+Rank 0 asks in the same way for the checkpoint of `resilient save`.
 
 The time counts from the beginning of the newest checkpoint. Each node notes this moment in its
 memory, which outlives the ranks. After a recovery, the ranks exchange these notes, and decide
@@ -26,7 +27,14 @@ from resilient.core.protocol.disk_interval import (
     time_between_faults_s,
 )
 from resilient.core.protocol.node_memory.disk_turns import DiskTurn, disk_cost_ns
-from resilient.core.protocol.storage import ClaimStatus, MayPersist, StoragePoint, StorageSettings
+from resilient.core.protocol.storage import (
+    ClaimStatus,
+    MayPersist,
+    SaveEnded,
+    SaveWanted,
+    StoragePoint,
+    StorageSettings,
+)
 from resilient.core.state.training.disk import WRITE_TIMEOUT_S, DiskSurvey
 from resilient.notices import warn
 
@@ -56,33 +64,55 @@ class DiskTrigger:
         point = generation_context.resume_point
         self._is_overdue = options.is_regular and StoragePoint.of(point).is_overdue
         self._timer: _Timer | None = None  # None: only steps count
+        self._wants_save = False  # rank 0 has yet to get the checkpoint of `resilient save` begun
+        self._reported_step = -1  # that of the newest `SaveEnded`
         self._only_every = 0  # only multiples of this number may be written. 0: any step
 
     def begin_training(self) -> None:
         """Begin to measure the time, after the state was restored."""
         options, self._only_every = self._options, self._protected.context.verify_every
-        if options.every_s == 0:
-            return
-        self._timer = _Timer(self._context, self._generation_context, options.every_s)
+        if options.every_s != 0:
+            self._timer = _Timer(self._context, self._generation_context, options.every_s)
         if not self._only_every and self._generation_context.world_size > 1:
             self._votes.request = self._at_vote
 
     def _at_vote(self, was_requested: bool) -> bool:
         """Take the request of the vote before, and return whether this rank makes one now."""
-        assert self._timer is not None
-        if was_requested:
-            self._is_overdue = True
+        self._is_overdue |= was_requested
+        if was_requested and self._timer is not None:
             # If this rank dies after its vote, its successor must add its small state to the step.
             self._timer.announce(self._context.step + 1)
-        return self._generation_context.rank == 0 and self._timer.asks(
-            num_ahead=2, is_granted=self._is_overdue
-        )
+        return self._generation_context.rank == 0 and self._asks(num_ahead=2)
+
+    def _asks(self, *, num_ahead: int) -> bool:
+        """Return whether rank 0 asks for a checkpoint. num_ahead: see `_Timer.asks`."""
+        timer, is_granted = self._timer, self._is_overdue
+        is_time = timer is not None and timer.asks(num_ahead=num_ahead, is_granted=is_granted)
+        return is_time or (self._wants_save and not is_granted)
 
     def before_step_end(self) -> None:
         """Check the claim to the directory. A single rank casts no votes, so it asks here."""
         self._context.client.notice(ClaimStatus).check()
-        if self._timer and not self._only_every and self._generation_context.world_size == 1:
-            self._is_overdue |= self._timer.asks(num_ahead=1, is_granted=self._is_overdue)
+        if self._generation_context.rank == 0 and not self._only_every:
+            self._follow_save()
+            if self._generation_context.world_size == 1:
+                self._is_overdue |= self._asks(num_ahead=1)
+
+    def _follow_save(self) -> None:
+        """Find out whether `resilient save` needs a checkpoint, or report the end of its write."""
+        self._wants_save, wanted = False, self._context.client.notice(SaveWanted)
+        if (
+            wanted.generation != self._generation_context.generation
+            or not self._reported_step < wanted.step <= self._context.step
+            or self._is_overdue
+            or self._is_open
+            or self._saver.is_writing()
+        ):
+            return
+        self._wants_save = self.written_step < wanted.step
+        if not self._wants_save:
+            self._reported_step = self.written_step
+            self._context.client.send(SaveEnded(wanted.generation, self.written_step))
 
     def is_due(self, step: int) -> bool:
         """Return whether `begin` may write this step. It is the same on all ranks."""
@@ -186,6 +216,7 @@ class DiskTrigger:
         self._is_open = True
         options, self.written_step, began_ns = self._options, step, time.monotonic_ns()
         if self._context.client.notice(MayPersist).allowed:
+            waits |= not options.is_regular  # such a job has no memory for copies that are written
             self._saver.persist(keep=options.keep, keep_every=options.keep_every, waits=waits)
         if self._timer is not None:
             self._timer.note(DiskTurn(step, began_ns, time.monotonic_ns() - began_ns))

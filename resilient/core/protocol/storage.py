@@ -213,6 +213,20 @@ class MayPersist(Notice, frozen=True):
     allowed: bool = True
 
 
+class SaveWanted(Notice, frozen=True):
+    """Let rank 0 have a checkpoint of this step or of a later one written, in this generation."""
+
+    generation: int = -1
+    step: int = 0
+
+
+class SaveEnded(FromWorker, frozen=True):
+    """The answer to SaveWanted: the write of this step is over, whether or not it has succeeded."""
+
+    generation: int
+    step: int
+
+
 class ClaimStatus(Notice, frozen=True):
     """Say whether the checkpoint locations belong to this job. Only the node of rank 0 is sure to
     find out.

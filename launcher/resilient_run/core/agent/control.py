@@ -30,6 +30,10 @@ class DrainCommand(msgspec.Struct, frozen=True, tag=True):
     name: str
 
 
+class SaveCommand(msgspec.Struct, frozen=True, tag=True):
+    """Write a checkpoint, and reply with its path."""
+
+
 class ControlReply(msgspec.Struct, frozen=True):
     """A line for the user. Only the last one has an exit code."""
 

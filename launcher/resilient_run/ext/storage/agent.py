@@ -3,8 +3,9 @@
 import asyncio
 import hashlib
 import time
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -23,11 +24,13 @@ from resilient.core.protocol.storage import (
     MayPersist,
     Persist,
     Persisted,
+    SaveEnded,
     ScanCheckpoints,
     StorageSettings,
 )
 from resilient.errors import ConfigError
 from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.control import CommandHandler, SaveCommand
 from resilient_run.core.agent.service import AgentResult, AgentService, Handlers, Preparation
 from resilient_run.core.decisions.cluster import node_messages as nm
 from resilient_run.core.decisions.cluster.rules import node_rules
@@ -39,7 +42,7 @@ from resilient_run.core.threads import in_thread
 from resilient_run.core.workers import probe
 from resilient_run.core.workers.hooks import LastReport
 from resilient_run.core.workers.process import WorkerProcess
-from resilient_run.ext.storage import access
+from resilient_run.ext.storage import access, saves
 from resilient_run.ext.storage.claim_keeper import ClaimKeeper
 from resilient_run.ext.storage.copies import CheckpointCopies
 from resilient_run.ext.storage.node_policy import ProbeWriters, WritersProbed
@@ -68,6 +71,9 @@ class StorageService(AgentService):
             say=agent.say,
             stored=lambda step: agent.journal.add_remark(time.monotonic(), InBucket(step)),
             timeout_s=options.config.start_s,
+        )
+        self._saves = saves.SaveRequests(
+            options, agent, self._checkpoints, newest=lambda: newest_checkpoint(agent)
         )
         self._needs_writer = bool(options.checkpoint_every)  # until it has been started
         self._may_persist = True
@@ -104,6 +110,12 @@ class StorageService(AgentService):
             ProbeWriters: self._probe,
             ScanCheckpoints: lambda order: self._agent.processes.send(order.worker, order),
         }
+
+    def commands(self) -> Mapping[type[Any], CommandHandler]:
+        return {SaveCommand: self._saves.serve}
+
+    def questions(self) -> Mapping[str, Callable[..., Awaitable[object]]]:
+        return {saves.QUESTION: self._saves.answer}
 
     def _probe(self, order: ProbeWriters) -> None:
         stopped = probe.stopped_among(order.workers, self._agent.processes)
@@ -148,6 +160,8 @@ class StorageService(AgentService):
     def on_message(self, process: WorkerProcess, message: wire.FromWorker) -> None:
         if isinstance(message, Persisted):
             self._agent.pump.see(message)
+        elif isinstance(message, SaveEnded):
+            self._saves.ended = message
         elif isinstance(message, ev.WorkerReady):
             process.send(self._claims.status)
             if self._needs_writer:

@@ -152,10 +152,10 @@ class DiskSaver:
             lists: also find the newest step on disk. The ranks then wait for the storage.
         """
         on_disk = 0
-        if lists and self._publishes and not self._is_writing():
+        if lists and self._publishes and not self.is_writing():
             with self._waiting_for_storage(), suppress(CheckpointError):
                 on_disk = next((folder.step for folder in checkpoints_in(self.directory)), 0)
-        checkpoints, is_writing = self._context.memory_checkpoints, self._is_writing()
+        checkpoints, is_writing = self._context.memory_checkpoints, self.is_writing()
         must_wait = checkpoints is not None and checkpoints.must_wait
         words = [is_writing, not self._live.has_step(step), on_disk, must_wait]
         is_busy, is_lost, on_disk, any_must_wait = self._context.reduce(words)
@@ -163,7 +163,8 @@ class DiskSaver:
             checkpoints.copier.must_wait |= bool(any_must_wait)
         return DiskSurvey(bool(is_busy), bool(is_lost), on_disk)
 
-    def _is_writing(self) -> bool:
+    def is_writing(self) -> bool:
+        """Return whether the writer process still has a shard of this rank to write."""
         checkpoints = self._context.memory_checkpoints
         return bool(self._shards) and checkpoints is not None and checkpoints.has_submitted_slot()
 
