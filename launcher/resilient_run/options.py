@@ -11,6 +11,7 @@ import functools
 import os
 import re
 import shlex
+import shutil
 import textwrap
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
@@ -86,6 +87,7 @@ class Options(AgentOptions):
     slow_ranks: str = "report"
     rehearse: bool = False
     notice: str = ""
+    on_incident: tuple[str, ...] = ()
     farewell_path: str = ""
     earlier_copies: tuple[tuple[str, str], ...] = ()
     results_directory: str = ""
@@ -125,6 +127,30 @@ def _restart_arguments(text: str) -> tuple[str, ...]:
     from resilient_run.core.restarts.arguments import read
 
     return read(text)
+
+
+def _incident_command(text: str) -> tuple[str, ...]:
+    """Return the words of a command that runs without a shell, with quotes read as in a shell.
+
+    A ConfigError says what is wrong without the arguments, because they may contain a secret.
+    """
+    if shutil.which(whole := os.path.expanduser(text.strip())):  # its path may contain spaces
+        return (whole,)
+    try:
+        program, *arguments = map(os.path.expanduser, shlex.split(text))
+    except ValueError:
+        raise ConfigError("--on-incident: a quote is not closed") from None
+    unquoted = re.sub(r"\\.|'[^']*'|\"(?:\\.|[^\"\\])*\"", "_", text)
+    if found := re.search(r"[|<>;`]|&(?=\s|&|$)|\$[\w{(]|^\s*\w+=", unquoted):
+        raise ConfigError(
+            f"--on-incident runs no shell, so {found[0].strip()} would have no effect: write "
+            "sh -c '...' or a script, or put it in quotes if it is a part of an argument"
+        )
+    if "://" in program:
+        raise ConfigError("--on-incident takes a command, such as curl --data-binary @- URL")
+    if not shutil.which(program):
+        raise ConfigError(f"--on-incident: there is no command {program!r} that can be executed")
+    return program, *arguments
 
 
 def _hang_timeout(text: str) -> float | str:
@@ -512,6 +538,9 @@ TABLE = {
     Option("--log-line-prefix-template TEXT", NODE, "The prefix of the lines that --tee shows."),
     Option("--logs-specs NAME", NODE, "The entry point of a LogsSpecs class.",
            read=logs_specs_class),
+    Option("--on-incident COMMAND", JOB, "Run this command after each incident, when the job waits "
+           "for nodes, and when it ends. It gets a description as JSON on its standard input, and "
+           "runs without a shell.", default="", read=_incident_command, is_common=True),
     Option("--dashboard [HOST:]PORT", NODE, "Serve a live dashboard on this port. Without a HOST, "
            "only this machine can reach it.", read=_address, is_common=True),
     Option("--metrics [HOST:]PORT", NODE, "Serve metrics for Prometheus at this port. Without a "
@@ -605,6 +634,7 @@ def job_spec(args: Namespace) -> dict[str, str]:
             spec[option.name] = value if "://" in value else "a directory"
         elif option.scope == JOB and value not in (None, ""):
             show: Any = {_steps: describe_steps, _restart_arguments: shlex.join}
+            show[_incident_command] = lambda _: "a command"  # it may contain a secret
             spec[option.name] = show.get(option.read, _shown)(value)
     return spec
 

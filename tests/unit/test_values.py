@@ -12,7 +12,7 @@ from resilient.ext.inject.injections import Injection
 from resilient.ext.inject.injections import parse as parse_fault
 from resilient_run import values
 from resilient_run.commands import run, tools
-from resilient_run.options import OPTIONS, read_values
+from resilient_run.options import OPTIONS, job_spec, read_values
 
 
 @pytest.fixture(autouse=True)
@@ -48,6 +48,40 @@ def test_variables_take_times(monkeypatch):
     monkeypatch.setenv("PET_TIME_BETWEEN_FAULTS", "2h")
     config = run.parse(["train.py"]).config
     assert (config.grace_s, config.time_between_faults_s) == (120, 7200)
+
+
+def test_a_command_is_split_as_in_a_shell(home):
+    (program := home / "my tools" / "it's").parent.mkdir()
+    program.touch(0o700)
+    for text, arguments in [
+        (str(program), ()),
+        ("~/my tools/it's\r", ()),
+        (r""" "~/my tools/it's" -s 'a | $b' c\ d "\"e;" """, ("-s", "a | $b", "c d", '"e;')),
+        (f'"{program}" http://localhost/?a=1&b=2#c', ("http://localhost/?a=1&b=2#c",)),
+    ]:
+        assert read("--on-incident", text).on_incident == (str(program), *arguments)
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("missing secret", "no command 'missing'"),
+        ("./train.py secret", "executed"),
+        ("cat 'secret", "quote"),
+        ("http://localhost/secret", "takes a command"),
+        *((f"cat secret {sign} cat", "no shell") for sign in ("|", ">", ";", "&&", "$HOOK")),
+        ("TOKEN=secret cat", "no shell"),
+    ],
+)
+def test_a_command_that_cannot_work_is_refused_without_its_secret(text, cause):
+    with pytest.raises(ConfigError, match=f"--on-incident.*{cause}") as raised:
+        read("--on-incident", text)
+    assert "secret" not in str(raised.value)
+
+
+def test_nodes_compare_only_whether_they_have_a_command():
+    one, other = (job_spec(read("--on-incident", text)) for text in ("cat secret", "true"))
+    assert one == other != job_spec(read()) and "secret" not in str(one)
 
 
 def test_an_interval_without_a_unit_counts_steps():

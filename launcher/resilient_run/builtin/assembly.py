@@ -43,6 +43,10 @@ def create_services(options: Options, agent: AgentContext, console: Console) -> 
     """Return the services that these options turn on. Those that are off are not imported."""
     survey = CopySurvey(options, agent)
     services: list[AgentService] = [TerminalService(options, agent, console)]
+    if options.on_incident:
+        from resilient_run.builtin.on_incident import IncidentService
+
+        services.insert(0, IncidentService(options, agent))
     # The page of one node shows the history that it gets from the leader.
     if options.dashboard or options.metrics or options.rendezvous.has_peers:
         from resilient_run.builtin.dashboard import DashboardService

@@ -109,6 +109,8 @@ ON_DEMAND = (
     # for `resilient update`
     "resilient_run.ext.updates.switching",
     "resilient_run.ext.updates.taking",
+    # for `--on-incident`
+    "resilient_run.builtin.on_incident",
     # for `--restart-args`
     "resilient_run.core.restarts",
     # for `num_workers`, and for `resilient status`
