@@ -309,7 +309,7 @@ def _text(name: str, number: float) -> str:
     if kind in (_TIME, _PERIOD):
         return short_time(number)
     if kind is _SIZE:
-        return f"{number / 1e9:g}GB"
+        return f"{number / 1e9:g}GB" if number >= 1e9 else f"{round(number / 1e6, 3):g}MB"
     return f"{number * 100:.3g}%" if kind is _SHARE else f"{number:g}"
 
 

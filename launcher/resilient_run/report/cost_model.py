@@ -15,7 +15,8 @@ returns to the disk only if all copies in memory are lost, and continues on fewe
 pays for its votes and for its memory checkpoints, and repeats the steps since the newest one. It
 chooses their interval as a real job does (protocol/setbacks.py).
 
-**None of the constants was measured on real GPUs.** They are estimates for Llama-8B on H100.
+**We have measured none of the constants on real GPUs.** They are estimates for Llama-8B on H100,
+from our measurements on CPUs, from published times of NCCL, and from assumptions.
 """
 
 import itertools
@@ -39,8 +40,12 @@ TO_HOST_BYTES_PER_S = 25e9
 """The speed of the copy. It delays the optimizer only if it takes longer than a step."""
 ARRIVAL_BYTES_PER_S = 1e9
 """How fast the host checks the copy of one GPU, and sends it to the next node."""
-RECOVERY_S, RESTART_S = {64: 30.0, 1024: 128.0}, {64: 75.0, 1024: 130.0}
-"""The stop after a failure, by the number of GPUs; docs/internals/thresholds.md has the phases."""
+RECOVERY_S, RESTART_S = {64: 27.0, 1024: 34.0}, {64: 54.0, 1024: 61.0}
+"""The stop after a failure without the time to get the state, by the number of GPUs.
+docs/internals/thresholds.md has the phases."""
+MIN_LOAD_S = 20.0
+"""The least time in which all ranks load a checkpoint from shared storage. A large state is taken
+to load as fast as it comes from the memory of another node."""
 
 
 @dataclass(frozen=True)
@@ -112,9 +117,10 @@ def estimates(job: Inputs) -> dict[str, float]:
         return few_s + (many_s - few_s) * (job.nodes * job.gpus_per_node - few) / (many - few)
 
     reading_s = NUM_PASSES * job.state / DEVICE_BYTES_PER_S
+    arrival_s = job.state / ARRIVAL_BYTES_PER_S
     found = {
-        "restart": by_size(RESTART_S),
-        "recovery": by_size(RECOVERY_S),
+        "restart": by_size(RESTART_S) + max(arrival_s, MIN_LOAD_S),
+        "recovery": by_size(RECOVERY_S) + arrival_s,
         "overhead": VOTE_S / (job.step + VOTE_S),
         "copy": COPY_IDLE_S + reading_s + max(job.state / TO_HOST_BYTES_PER_S - job.step, 0),
     }

@@ -15,6 +15,7 @@ from resilient_run.commands.plan import poisson_interval
 from resilient_run.commands.tools import main
 from resilient_run.report.cost_model import goodput, in_repair, quantile
 from resilient_run.report.journal import read_journal
+from resilient_run.values import size_bytes
 from tests.unit.report.journals import ROOT, Job
 
 HOUR, DAY = 3600, 86400
@@ -260,6 +261,17 @@ def test_a_mistake_gets_one_line(capsys, arguments, message):
 )
 def test_a_hopeless_job_still_gets_an_answer(plan, arguments):
     assert 0 <= plan(f"--nodes 64 {arguments}")["resilient"]["goodput"] < 0.1
+
+
+@pytest.mark.parametrize("state", ["94MB", "12GB", "80GB"])
+def test_both_launchers_pay_alike_for_more_nodes_and_a_large_state(plan, state):
+    def times_s(nodes: int) -> tuple[float, float]:
+        inputs = plan(f"--nodes {nodes} --state {state} --repair 0s")["inputs"]
+        return inputs["recovery"]["value"], inputs["restart"]["value"]
+
+    (recovery_s, restart_s), (large_recovery_s, large_restart_s) = times_s(1), times_s(2048)
+    assert 0 < restart_s - recovery_s == pytest.approx(large_restart_s - large_recovery_s)
+    assert large_recovery_s > recovery_s > size_bytes(state) / 1e9
 
 
 def test_copies_take_half_a_percent_unless_faults_are_frequent(plan):
