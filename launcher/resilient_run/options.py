@@ -540,7 +540,7 @@ TABLE = {
            read=logs_specs_class),
     Option("--on-incident COMMAND", JOB, "Run this command after each incident, when the job waits "
            "for nodes, and when it ends. It gets a description as JSON on its standard input, and "
-           "runs without a shell.", default="", read=_incident_command, is_common=True),
+           "runs without a shell.", default="", read=_incident_command),
     Option("--dashboard [HOST:]PORT", NODE, "Serve a live dashboard on this port. Without a HOST, "
            "only this machine can reach it.", read=_address, is_common=True),
     Option("--metrics [HOST:]PORT", NODE, "Serve metrics for Prometheus at this port. Without a "

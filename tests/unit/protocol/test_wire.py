@@ -33,6 +33,8 @@ from resilient.core.protocol.storage import (
     MayPersist,
     Persist,
     Persisted,
+    SaveEnded,
+    SaveWanted,
     ScanCheckpoints,
 )
 from resilient.ext.inject.messages import InjectStart
@@ -79,6 +81,7 @@ FROM_WORKER: list[wire.Message] = [
     ev.WorkerInterrupted(wire.SELF, 1, 40, STATE_COPIES, 30),
     ev.WorkerFailed(wire.SELF, 1, 40, ERROR, True, STATE_COPIES),
     ev.WorkerFinished(wire.SELF, 1, 40, ()),
+    SaveEnded(2, 40),
     Persisted(wire.SELF, 40),
     Persisted(wire.SELF, None, "disk full"),
     Persisted(wire.SELF, None, "not finite", 1, BadCopy(40, "model.weight")),
@@ -116,6 +119,7 @@ FROM_AGENT: list[wire.Message] = [
     ScanCheckpoints(wire.SELF),
     wire.FindCollective(),
     MayPersist(False),
+    SaveWanted(2, 40),
     ClaimStatus(7, False, "another job uses it"),
     ev.GiveState(wire.SELF, HAND_OVER),
     ev.KeepState(wire.SELF, HAND_OVER, (3, 4), 2),

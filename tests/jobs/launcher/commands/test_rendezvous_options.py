@@ -232,7 +232,7 @@ OTHER_VALUES = {
     "--health-check": "json:loads", "--long-check": "json:loads", "--logs-specs": "default",
     "--on-nan": "skip", "--service": "reward=http://127.0.0.1:1",
     "--service-gpus": "gen=0", "--service-port": "gen=1", "--service-probe": "gen=/ready",
-    "--commits": "sparse",
+    "--commits": "sparse", "--on-incident": "true",
 }  # fmt: skip
 """A value that differs from `BASE`, by the name or the placeholder of an option. Otherwise 1."""
 
