@@ -70,12 +70,13 @@ class IncidentService(AgentService):
         self._has_news = True
 
     def poll(self) -> None:
-        job = self._agent.leadership.job
-        if job is None or job.plan is None or self._agent.pump.is_done:
+        # The new leader of an unmodified script has no plan, but its node knows the last one.
+        job, plan = self._agent.leadership.job, self._agent.state.plans.newest
+        if job is None or plan is None or self._agent.pump.is_done:
             return  # each job on several nodes waits for them at its start
         if job.wait is not None and job.wait.kind == WaitKind.NODES:
-            if self._waited_after != job.plan.generation:
-                self._waited_after, why = job.plan.generation, job.wait.text
+            if self._waited_after != plan.generation:
+                self._waited_after, why = plan.generation, job.wait.text
                 self._tell("waiting", f"the job waits for {why}", {"reason": why})
             return
         # A recovery needs the processor of the leader. An unmodified script stays in FORMING.

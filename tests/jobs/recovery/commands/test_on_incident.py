@@ -144,6 +144,22 @@ def test_an_unmodified_script_that_keeps_failing(launcher, webhook):
 
 
 @pytest.mark.slow
+def test_an_unmodified_script_that_loses_its_leader(launcher, etcd, tmp_path, webhook):
+    script = launcher.script("import signal; print('runs', flush=True); signal.pause()")
+    options = "--nnodes=2:2", "--max-restarts=1", webhook.option
+    job = Nodes(launcher, etcd.endpoint, tmp_path / "out", script=script, options=options)
+    agents = job.start(), job.start()
+    for agent in agents:
+        agent.wait_line("runs")
+    other, leader = sorted(agents, key=lambda agent: "leads" in agent.stderr)
+    job.kill(leader)
+    wait_until(lambda: webhook.of("waiting"), "the job waits", job.seen)
+    other.signal(signal.SIGTERM)
+    other.wait()
+    wait_for_commands(launcher)
+
+
+@pytest.mark.slow
 def test_a_slow_command_outlives_the_job_and_still_gets_the_last_notice(launcher, tmp_path):
     os.mkfifo(gate := tmp_path / "the gate")
     notice = tmp_path / "it's told"
