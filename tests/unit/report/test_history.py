@@ -125,6 +125,21 @@ def test_a_stop_in_a_recovery_is_not_the_cost_of_its_machine(
     assert [(row.machine, row.cost) for row in stopped] == [("-", "71.00 s")] * is_requeued
 
 
+@pytest.mark.parametrize(
+    ("seen_step", "remedy"),
+    [(58, "continued from step 58"), (60, "rolled back to step 58; 2 steps repeated")],
+)
+def test_a_remedy_without_a_new_process_names_its_step(
+    tmp_path: Path, seen_step: int, remedy: str
+) -> None:
+    job = start(tmp_path, "first", 1000.0, step=0)
+    append(job, 19.0, StepSeen(0, seen_step, 0.0))
+    job.fail(20.0, 0, 58, "builtins.ValueError")
+    job.enter(20.0, joined_s=20.0, restored_s=20.0)
+    job.step_all(21.0, 59)
+    assert [row.remedy for row in incident_rows(text_of(job))] == [remedy]
+
+
 def test_a_leader_without_ranks_has_a_pace(tmp_path: Path) -> None:
     job = start(tmp_path, "first", 1000.0, step=0)
     append(job, 12.0, StepSeen(0, 21, None))

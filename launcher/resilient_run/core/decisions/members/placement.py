@@ -158,7 +158,7 @@ def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
 
 
 def show(plan: Plan) -> str:
-    """Return a text like "pp 2 x dp 1 x tp 2, 3 slots idle", or "" without a mesh."""
+    """Return a text like "pp 2 x dp 1 x tp 2, 3 devices idle", or "" without a mesh."""
     if plan.mesh is None:
         return ""
     num_idle = len(plan.idle)
