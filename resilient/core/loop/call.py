@@ -36,6 +36,8 @@ from resilient.core.loop.loaders import Loaders
 from resilient.core.loop.optimizer_hooks import OptimizerHooks
 from resilient.core.loop.steps import Steps
 from resilient.core.loop.tasks import Task
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
 from resilient.core.protocol.model import ResumeKind
 from resilient.core.protocol.storage import StorageSettings
 from resilient.core.setup import first_call, first_weights
@@ -361,7 +363,7 @@ class TrainCall:
         self.loaders.check_protected()
         is_stopped = self.stopping.may_return_for_stop()
         if not (steps.is_protected or is_stopped):
-            self._refuse_return_in_recovery()
+            self._report_early_return()
         steps.votes.settle()
         self._result.is_returning = True
         if self.final_weights is not None:
@@ -384,10 +386,10 @@ class TrainCall:
         steps.check()
         protected.context.first_public_step = 0  # the leader decides about this result
 
-    def _refuse_return_in_recovery(self) -> None:
+    def _report_early_return(self) -> None:
         """Raise ConfigError if a return before `job.protect` would abandon a running training.
 
-        In a first call, all ranks may rightly return. If only some do, the agent notices that the
+        In a first call, all ranks may rightly return. If only some do, the agents notice that the
         others wait for them; see decisions/cluster/hang_detector.py.
         """
         point = self.generation_context.resume_point
@@ -398,6 +400,7 @@ class TrainCall:
                 "again after each fault: skip a check for the files of an earlier run if "
                 "job.is_repeated"
             )
+        self.context.client.send(ev.ReturnedEarly(wire.SELF, self.generation_context.generation))
 
     def _say_if_idle(self) -> None:
         """Say why a start from a checkpoint has made no step."""

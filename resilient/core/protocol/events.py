@@ -181,6 +181,14 @@ class SizeFixed(Event, FromWorker, frozen=True):
     why: str = ""
 
 
+class ReturnedEarly(Event, FromWorker, frozen=True):
+    """The train function has returned without `job.protect`. The worker may still wait for a vote.
+    A node reports this for only one of its workers."""
+
+    worker: Worker
+    generation: int
+
+
 class WorkerInterrupted(Event, FromWorker, frozen=True):
     """The worker has left its train function because of an abort, and waits.
 
@@ -569,6 +577,16 @@ class PauseGeneration(Effect, frozen=True):
         return _shares_by_workers(self)
 
 
+class ReportWaits(Effect, frozen=True):
+    """Report soon if these workers wait in their set-up, because a rank has left the others."""
+
+    generation: int
+    workers: tuple[Worker, ...]
+
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return _shares_by_workers(self)
+
+
 class DumpStacks(Effect, frozen=True):
     """Write the stacks of these workers to the log directory, and answer with StacksRead. The
     effects that follow have to wait for it, because an abort changes the stacks."""
@@ -690,7 +708,7 @@ class Finish(Effect, frozen=True):
 
 
 def _shares_by_workers(
-    effect: AbortGeneration | PauseGeneration | DumpStacks | Close | Stop,
+    effect: AbortGeneration | PauseGeneration | ReportWaits | DumpStacks | Close | Stop,
 ) -> Iterable[tuple[str, Effect]]:
     by_node = workers_by_node(effect.workers)
     return [(node, replace(effect, workers=workers)) for node, workers in by_node.items()]

@@ -68,6 +68,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.WorkerStepped(W0, 0, 6),
         ev.ScriptStepped(W0),
         ev.SizeFixed(W0, 0),
+        ev.ReturnedEarly(W0, 0),
         ev.WorkerInterrupted(W0, 0, 5, LIVE),
         ev.WorkerFailed(W0, 0, 5, ERROR, False, LIVE),
         ev.WorkerFinished(W0, 0, 5, LIVE),

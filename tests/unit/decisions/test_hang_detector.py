@@ -623,23 +623,24 @@ def test_short_steps_with_waits_need_no_excuse() -> None:
 
 
 @pytest.mark.parametrize(
-    ("activity", "waits", "is_protected", "is_reported"),
+    ("activity", "waits", "generation", "is_reported"),
     [
-        (d.Activity.BUILDING, True, False, True),
-        (d.Activity.RESTORING, False, False, True),
-        (d.Activity.BUILDING, False, False, False),  # it works, and needs no other rank
-        (d.Activity.RESTORING, True, True, False),  # the other rank has found no step left
+        (d.Activity.BUILDING, True, 0, True),
+        (d.Activity.RESTORING, False, 0, True),
+        (d.Activity.BUILDING, False, 0, False),  # it works, and needs no other rank
+        (d.Activity.RESTORING, True, -1, False),  # the order is late
     ],
 )
 def test_a_wait_for_a_rank_that_has_returned_is_reported_soon(
-    activity: d.Activity, waits: bool, is_protected: bool, is_reported: bool
+    activity: d.Activity, waits: bool, generation: int, is_reported: bool
 ) -> None:
     bench = Bench(A, B)
     bench.enter(A, activity=d.Activity.BUILDING)
     bench.enter(B, activity=activity)
     bench.waiting = (B,) * waits
     bench.wait(20.0)
-    bench.set(A, activity=d.Activity.FINISHED, is_protected=is_protected)
+    bench.set(A, activity=d.Activity.FINISHED)
+    bench.detector.note_return(generation)
     bench.wait(d.DESERTED_S - 1.0)
     assert not bench.stills, "the last collective may still end"
     bench.wait(2.0)

@@ -196,6 +196,7 @@ class GenerationState(Struct, frozen=True):
         pause_reason: why its ranks were told to pause; "" if they were not.
         pause_by_s: when it is aborted if no rank has paused.
         waiting, waiting_until_s: the ranks that stand still, and until when this is known.
+        returned_early: the first worker that has returned without `job.protect`.
         debugged_until_s: until when a worker counts as being in a debugger.
         provisional_until: its steps count only when it has committed this many; 0 if they count at
             once. Until then, the job keeps its members, and would return to its resume point.
@@ -220,6 +221,7 @@ class GenerationState(Struct, frozen=True):
     pause_by_s: float = inf
     waiting: Ranks = 0
     waiting_until_s: float = -inf
+    returned_early: Worker | None = None
     debugged_until_s: float = -inf
     provisional_until: int = 0
     is_rejected: bool = False

@@ -203,6 +203,7 @@ class WorkerPool:
         """Return the functions for the effects that need only the pool, by their class."""
         return {
             ev.PauseGeneration: self._pause,
+            ev.ReportWaits: lambda order: self.heartbeats.detector.note_return(order.generation),
             ev.DumpStacks: self._dump_stacks,
             ev.TerminateWorker: lambda order: self.processes.terminate(order.worker, order.signum),
             ev.KillWorker: self._kill,
@@ -423,6 +424,7 @@ class WorkerPool:
                 ev.WorkerJoined()
                 | ev.WorkerRestored()
                 | ev.SizeFixed()
+                | ev.ReturnedEarly()
                 | ev.ScriptStepped()
                 | ev.StateKept()
             ):

@@ -38,7 +38,6 @@ def pulse(process: WorkerProcess) -> Pulse:
         ticks=reading.ticks,
         is_stopped=state == diagnostics.STOPPED or lacks_data,
         sight=sight._replace(is_debugged=True) if state == diagnostics.TRACED else sight,
-        is_protected=reading.num_shards > 0,
     )
 
 

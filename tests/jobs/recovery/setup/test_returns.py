@@ -16,7 +16,7 @@ def main(job):
         return
     if then == "barrier":
         torch.distributed.barrier()
-    model = DDP(torch.nn.Linear(4, 1))
+    model = DDP(torch.nn.Linear(4, 1).to(job.device))
     optimizer, loader = torch.optim.SGD(model.parameters()), job.loader(torch.ones(40, 4), 2)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(1):
@@ -41,7 +41,7 @@ def test_a_return_in_a_recovery_ends_the_job(launch, shared_script, tmp_path, ra
     assert run.generations == 2 and "recovered" not in run.stderr, run.text()
 
 
-@pytest.mark.cpu_only
+@pytest.mark.any_device
 @pytest.mark.parametrize(
     ("ranks", "then", "code"), [("0", "DDP", 2), slow("0", "barrier", 2), slow("01", "DDP", 0)]
 )
@@ -53,3 +53,14 @@ def test_a_return_at_the_start_ends_the_job_if_others_wait(
     run = launch(script=shared_script(SCRIPT), arguments=arguments, num_ranks=2).wait()
     assert run.code == code and run.generations == 1, run.text()
     assert (f"rank 0 {CAUSE}" in run.stderr) == bool(code), run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_return_ends_the_job_if_the_rank_of_another_node_waits(launcher, etcd, tmp_path):
+    (tmp_path / "note").touch()
+    options = "--nnodes=2", "--rdzv-backend=etcd3", f"--rdzv-endpoint={etcd.endpoint}"
+    options += "--rdzv-id=return", "--first-step-timeout=100000", launcher.script(SCRIPT)
+    agents = [launcher(*options, f"{tmp_path}/note", "0", "DDP") for _ in range(2)]
+    codes, text = [agent.wait() for agent in agents], "".join(agent.stderr for agent in agents)
+    assert codes == [2, 2] and f"rank 0 {CAUSE}" in text, text

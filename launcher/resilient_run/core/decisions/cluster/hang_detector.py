@@ -10,7 +10,7 @@ in these cases, whether it is in the set-up, in a step or in a section:
 * It has made no progress for a time that the user has set.
 
 If a rank has returned without `job.protect`, those that wait in their set-up would wait for ever.
-Its node reports them after `DESERTED_S`, in which a last collective with that rank can end.
+Each node reports them after `DESERTED_S`, in which a last collective with that rank can end.
 
 Nothing hangs while a rank is in a debugger. Where only the runtime makes a rank wait, it may wait
 at least for the default of torch. The leader decides about the preamble (job/late_workers.py), so a
@@ -112,7 +112,6 @@ class Pulse:
         section, section_timeout_s: the current section, and its own limit; 0 if there is none.
         ticks: number of optimizer steps of an unmodified script.
         is_stopped: a signal has stopped the process, or a data worker for which it waits.
-        is_protected: the process has had a protected state in this training.
     """
 
     worker: Worker
@@ -126,7 +125,6 @@ class Pulse:
     ticks: int = 0
     is_stopped: bool = False
     sight: Sight = _UNSEEN
-    is_protected: bool = True
 
 
 class LongWork(NamedTuple):
@@ -215,6 +213,7 @@ class Detector:
         self._managed = True
         self._closing = False
         self._started_s = 0.0
+        self._deserted_at_s = inf  # in observed time; see `note_return`
         self._watched: dict[Worker, _Watched] = {}
         self.observed_s = 0.0
         self._last_s: float | None = None
@@ -249,9 +248,14 @@ class Detector:
         self.generation = generation
         self._members, self._suspects = frozenset(workers), frozenset(suspects)
         self._managed = managed
-        self._closing = False
+        self._closing, self._deserted_at_s = False, inf
         self._started_s = now_s
         self._watched = {}
+
+    def note_return(self, generation: int) -> None:
+        """Note that a rank of any node has returned without `job.protect`."""
+        if generation == self.generation:
+            self._deserted_at_s = min(self._deserted_at_s, self.observed_s)
 
     def close(self, now_s: float) -> None:
         """Watch the workers while they return from main(), because the training is over.
@@ -544,13 +548,7 @@ class Detector:
 
     def _deserted(self, cases: list[_Case]) -> list[_Case]:
         """Return the workers that wait in their set-up, although another one has returned."""
-        has_returned = any(
-            known.pulse.generation == self.generation
-            and known.pulse.activity is Activity.FINISHED
-            and not known.pulse.is_protected
-            and self.observed_s - known.moved_at_s >= DESERTED_S
-            for known in self._watched.values()
-        )
+        has_returned = self.observed_s - self._deserted_at_s >= DESERTED_S
         return list(filter(_waits_in_set_up, cases)) if has_returned and not self._closing else []
 
     def _long_work(self, cases: list[_Case]) -> LongWork | None:

@@ -114,6 +114,7 @@ from resilient_run.core.decisions.job.handlers.hung import (
     on_hung_closed,
     on_hung_forming,
     on_hung_stopping,
+    on_returned_early,
     on_stacks_read,
     on_still,
     on_still_forming,
@@ -347,6 +348,9 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.SizeFixed: _row(
         _no,                      on_size_fixed,            on_size_fixed,
         on_size_fixed,            on_size_fixed,            _no),
+    ev.ReturnedEarly: _row(
+        _no,                      on_returned_early,        _no,
+        _no,                      on_returned_early,        _no),
     ev.WorkerFinished: _row(
         on_finished,              on_finished,              on_finished,
         on_finished,              on_finished,              on_left_closed),

@@ -79,12 +79,12 @@ def end_agent(state: NodeState, end: nm.End) -> Result:
     return replace(state, closed=True), [end], end.reason
 
 
-_OF_ONE_RANK = (ev.WorkerStepped, ev.SizeFixed)
+_OF_ONE_RANK = (ev.WorkerStepped, ev.SizeFixed, ev.ReturnedEarly)
 
 
 def enqueue(state: NodeState, event: ev.Event) -> NodeState:
     """Add a report to the outbox. A step is reported for one rank only, because no rank commits a
-    step alone. The same holds for a fixed size."""
+    step alone. The same holds for a fixed size, and for an early return."""
     outbox = state.outbox
     if isinstance(event, _OF_ONE_RANK):
         earlier = (r.event for r in outbox.reports if isinstance(r.event, _OF_ONE_RANK))

@@ -89,17 +89,22 @@ def on_still(draft: DecisionDraft, event: ev.WorkersStill) -> None:
         on_hung(draft, hung)
 
 
+def on_returned_early(draft: DecisionDraft, event: ev.ReturnedEarly) -> None:
+    """Ask the nodes whether their ranks wait for this one. All ranks may rightly return."""
+    state = draft.state
+    if state.is_current(event.generation) and state.generation.returned_early is None:
+        draft.set_generation(returned_early=event.worker)
+        draft.do(ev.ReportWaits(event.generation, tuple(state.workers_of(draft.inside()))))
+
+
 def _returned_early(draft: DecisionDraft, event: ev.WorkersStill) -> Worker | None:
-    """Return a worker that has finished without a state, if others wait before the first step."""
+    """Return a worker that has returned without a state, if others wait before the first step."""
     state = draft.state
     if not state.is_current(event.generation) or state.generation.stepped:
         return None
     if not draft.bits(event.waiting) & draft.inside() or stalls.is_debugged(draft):
         return None
-    finished = (
-        (worker, state.worker(worker)) for worker in state.workers_of(state.roster.finished)
-    )
-    return next((worker for worker, known in finished if known and not known.state_copies), None)
+    return state.generation.returned_early
 
 
 def on_hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
