@@ -1,7 +1,7 @@
 """Stores what the ranks of a node have done to the script's files, so that it outlives them.
 
 The journal is in the temporary directory of the node. If its disk is full, a later process
-knows less, but the training goes on.
+knows less, but the training goes on. backup.py keeps a copy outside of the node.
 """
 
 import enum
@@ -57,7 +57,9 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
             returns to this version or to an older one runs the code again.
         created: the version of the first change, if this has created the path.
         abandoned: the stamp that the file had when the job went back behind the change.
-        is_note: the change has created a file, and the script has then crashed on purpose.
+        is_note: the change has created a file for a crash on purpose; see notes.py.
+        absent: the versions of the newest deletion and of the creation that has followed it.
+        is_unconfirmed: it has replaced a file, and no vote has confirmed the collectives before it.
     """
 
     path: str
@@ -66,6 +68,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     created: Version | None = None
     abandoned: Stamp | None = None
     is_note: bool = False
+    absent: tuple[Version, Version] | None = None
+    is_unconfirmed: bool = False
     time_ns: int = msgspec.field(default_factory=time.time_ns)
 
 
@@ -127,6 +131,9 @@ class Journal:
 def _apply(change: Change, changes: dict[str, Change]) -> None:
     """Add a change. A temporary file, which one step creates and deletes, leaves no entry."""
     if (old := changes.pop(change.path, None)) is not None:
-        change = replace(change, created=old.created and min(old.created, change.version))
+        is_back = old.kind is Kind.DELETED and change.kind is not Kind.DELETED
+        absent = (old.version, change.version) if is_back else old.absent
+        created = old.created and min(old.created, change.version)
+        change = replace(change, created=created, absent=absent)
     if change.kind is not Kind.DELETED or change.created != change.version:
         changes[change.path] = change

@@ -1,8 +1,9 @@
 """What a checkpoint knows about the script's files.
 
-The journal is lost with its node, and with the end of the job. So the record of each rank lists the
-files that this rank has written or read, as they were at the checkpoint. A file of the training
-that differs from this list was changed by an abandoned step, whichever program this step has used.
+The journal has only the changes that Python reports, and its backup may lag behind. So the record
+of each rank lists the files that this rank has written or read, as they were at the checkpoint. A
+file of the training that differs from this list was changed by an abandoned step, whichever program
+this step has used.
 """
 
 import os
@@ -66,6 +67,9 @@ class KnownFiles:
         files = msgspec.msgpack.decode(data, type=list[KnownFile]) if data else ()
         self._data, self._files = data, {file.path: file for file in files}  # the oldest first
         self._used: set[str] = set()  # since the last `dump`
+
+    def __contains__(self, path: str) -> bool:
+        return path in self._files
 
     def note_read(self, path: str) -> None:
         self._use(replace(self._files.pop(path, KnownFile(path)), is_reused=True))

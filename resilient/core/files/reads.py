@@ -19,7 +19,8 @@ from resilient.core.protocol.model import Version
 MAX_COPY_BYTES, MAX_TOTAL_BYTES, MAX_READS = 16 << 20, 64 << 20, 1024
 """The limits for the copy of one file, for all copies of a rank, and for the number of reads."""
 
-_MAX_COUNT = 16
+MAX_COUNT = 16
+"""A repeated step may wait for a change. After so many attempts, it gets the file as it is."""
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True):
@@ -52,9 +53,16 @@ class ReadLog:
         self._renewed: set[tuple[str, Version]] = set()  # any other may be of an abandoned step
         self._unrepeated: dict[tuple[str, Version], Read] = {}
 
-    def go_back(self, restored: Version) -> bool:
-        """Find the files that have changed since an abandoned step has read them. Return whether
-        there are any."""
+    def adopt(self, read: Read, content: bytes | None) -> None:
+        """Add the read of an abandoned step from the backup, unless this node knows of it."""
+        if (read.path, read.version) not in self._reads:
+            (copy := self._copy_of(read)).parent.mkdir(parents=True, exist_ok=True)
+            if content is not None:
+                copy.write_bytes(content)
+            self._store(replace(read, has_copy=content is not None, count=MAX_COUNT))
+
+    def go_back(self, restored: Version) -> set[str]:
+        """Find and return the files that have changed since an abandoned step has read them."""
         reads = [read for read in self._reads.values() if read.version >= restored]
         stamps = {path: stamp_of(path) for path in {read.path for read in reads}}
         for old in reads:
@@ -63,7 +71,7 @@ class ReadLog:
                     self._store(read)
             if read.stamp != read.found == stamps[read.path]:
                 self._unrepeated[read.path, read.version] = read
-        return bool(self._unrepeated)
+        return {path for path, _ in self._unrepeated}
 
     def has_read_other(self, path: str, stamp: Stamp, version: Version) -> bool:
         """Return whether the first attempt of this step has read other content than the recovery
@@ -83,12 +91,12 @@ class ReadLog:
         self._renewed.add((path, version))  # the step may write the file, and read it once more
         return str(self._copy_of(read))
 
-    def add(self, path: str, stamp: Stamp, version: Version) -> None:
-        """Note that the step after this version is about to read a file."""
+    def add(self, path: str, stamp: Stamp, version: Version) -> Read | None:
+        """Note that the step after this version is about to read a file. Return the first read."""
         if (key := (path, version)) in self._renewed:
-            if (read := self._reads[key]).stamp == stamp and read.count < _MAX_COUNT:
+            if (read := self._reads[key]).stamp == stamp and read.count < MAX_COUNT:
                 self._store(replace(read, count=read.count + 1))
-            return
+            return None
         self._drop(key)
         read = Read(path, version, stamp, has_copy=stamp.size <= MAX_COPY_BYTES)
         shutil.rmtree((copy := self._copy_of(read)).parent, ignore_errors=True)
@@ -103,6 +111,7 @@ class ReadLog:
         self._renewed.add(key)
         while len(self._reads) > MAX_READS or self._num_bytes() > MAX_TOTAL_BYTES:
             self._drop(next(iter(self._reads)))
+        return read
 
     def copy_with(self, path: str, content: bytes) -> str:
         """Return a file with this content, which can be read in place of another one."""

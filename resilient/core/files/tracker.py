@@ -7,11 +7,11 @@ have done. A repeated step could load the best weights of a later one, or delete
    for a checkpoint. Slow steps get it at once. Fast ones get it a few steps later.
 2. After a return, the ranks find the files of the abandoned steps. The journal of the node has each
    change that Python has reported. The log of reads and the checkpoint show any other change of a
-   file that they know; see reads.py and known.py. Such a file is good again as soon as anyone has
-   written it.
+   file that they know; see reads.py and known.py. backup.py stands in for a lost node. Such a file
+   is good again as soon as anyone has written it.
 3. Until then, a step that reads it gets a copy of its earlier content. Only small files have
    copies, but a large model has slow steps. A file that did not exist at the checkpoint seems to
-   be missing, unless the script has left it as a note; see `crash`. Any other read ends the job.
+   be missing, unless the script has left it as a note; see notes.py. Any other read ends the job.
 4. Code that runs again may repeat its deletions, its renames and its `mkdir`.
 
 **The files themselves are never rolled back.** They may be the user's only weights, and the job may
@@ -29,6 +29,7 @@ import os
 import shlex
 import shutil
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from itertools import chain
@@ -37,11 +38,12 @@ from typing import Any, NoReturn, Protocol
 
 from msgspec.structs import replace
 
-from resilient.core.files import operations
+from resilient.core.files import notes, operations
+from resilient.core.files.backup import Backup, LostRead
 from resilient.core.files.journal import MISSING, Change, Journal, Kind, Stamp, stamp_of
-from resilient.core.files.known import Difference, KnownFiles
+from resilient.core.files.known import Difference, KnownFile, KnownFiles
 from resilient.core.files.operations import Origin, notify
-from resilient.core.files.reads import ReadLog
+from resilient.core.files.reads import MAX_COUNT, ReadLog
 from resilient.core.patches import around, patch
 from resilient.core.protocol.model import Version
 from resilient.core.stderr import say
@@ -62,6 +64,9 @@ _UNKNOWN = Version(1 << 61)
 ROUTINE_STEPS = 100
 """A file that the script uses routinely asks for a checkpoint only once in so many steps."""
 
+_STEPS_UNTIL_VERDICT = 3
+"""The vote after a change is cast in the next step, and its verdict is read in the one after it."""
+
 _MAX_TEXT_BYTES = 64 << 10
 _MAX_SHARED_DIRECTORIES = 100
 
@@ -78,8 +83,8 @@ class Loop(Protocol):
     def follows_record(self) -> bool:
         """Return whether a checkpoint whose record is made already may include the current code."""
 
-    def before_replacing(self) -> None:
-        """Raise an exception if the script may have wrong values for a file with its weights."""
+    def before_replacing(self) -> bool:
+        """See `Votes.before_replacing`."""
 
     def refuse(self, error: ConfigError) -> None:
         """Raise the error, in such a way that the script cannot swallow it."""
@@ -95,6 +100,7 @@ class FileTracker:
 
     Attributes:
         known: see `record`. Set it before the steps begin.
+        backup: None if the node is the only place that the job has. Set it before the steps begin.
         wanted_step: this rank wants a checkpoint of this step, or of a later one.
 
     Args:
@@ -111,15 +117,20 @@ class FileTracker:
         self._journal = Journal(directory, generation, local_rank)
         self._reads = ReadLog(directory / f"reads-{rank}")
         self.known = KnownFiles()
+        self.backup: Backup | None = None
         self._thread = os.getpid(), threading.get_ident()
         self._restored: Version | None = None  # None: the setup runs
         self._began_ns = 0  # the time of the first step on this node
         self._earlier = dict(self._journal.changes)  # those that this call has not repeated yet
         self._abandoned: dict[Stamp, Change] = {}
         self._differences: dict[Stamp, Difference] = {}
+        self._missing: dict[str, KnownFile] = {}  # these existed at the checkpoint
+        self._changed_paths: set[str] = set()  # since an abandoned step has read them
+        self._num_tests = Counter[str]()  # of a missing file, in the step that has deleted it
+        self._unconfirmed: list[Change] = []
         self._uses: dict[object, tuple[float, float]] = {}  # the last steps of a use and a wish
         self._named: set[str] = set()
-        self._created = ""  # the newest new file of the step in progress
+        self._created: dict[str, notes.Calls] = {}  # the newest file of the step in progress
         self._patches, self._watches_exits = ExitStack(), False
 
     # ------------------------------------------------------------ the course of a call
@@ -136,10 +147,17 @@ class FileTracker:
         if self._earlier:
             patch(os, "mkdir", around(self._mkdir), until=self._patches)
 
-    def go_back(self, restored: Version) -> list[Change]:
+    def go_back(self, restored: Version, backed_up: Iterable[Change] = ()) -> list[Change]:
         """Mark the files of this node's abandoned steps, and return the changes that all ranks must
-        know. One rank of the node calls this."""
+        know. One rank of the node calls this.
+
+        Args:
+            backed_up: changes of any nodes, the oldest first.
+        """
         changes, found = self._journal.read(), self.directories_of_set_up()
+        for path, change in {change.path: change for change in backed_up}.items():
+            if path not in changes or changes[path].time_ns < change.time_ns:
+                changes[path] = change
         for path, change in changes.items():
             if change.abandoned is None and change.version < restored:
                 continue
@@ -154,10 +172,16 @@ class FileTracker:
             found.append(replace(change, abandoned=stamp) if is_made else change)
             changes[path] = found[-1]
         self._journal.take_over(changes)
+        if self.backup is not None:
+            self.backup.add_changes([change for change in found if change.abandoned])
         return found
 
     def begin_steps(
-        self, restored: Version, changes: Iterable[Change], differences: Iterable[Difference]
+        self,
+        restored: Version,
+        changes: Iterable[Change],
+        differences: Iterable[Difference],
+        lost_reads: Iterable[LostRead] = (),
     ) -> None:
         """End the setup.
 
@@ -165,7 +189,10 @@ class FileTracker:
             changes: the results of `go_back` on all nodes.
             differences: between the files and the restored checkpoint, as all ranks know it.
         """
-        is_changed, self._restored = self._reads.go_back(restored), restored
+        with suppress(OSError):
+            for read, content in lost_reads:
+                self._reads.adopt(read, content)
+        self._changed_paths, self._restored = self._reads.go_back(restored), restored
         with suppress(OSError):
             (marker := self._directory / "began").open("a").close()
             self._began_ns = marker.stat().st_mtime_ns
@@ -182,9 +209,12 @@ class FileTracker:
         ):
             if difference.stamp != MISSING:
                 self._differences[difference.stamp] = difference  # the last writer knows best
+                continue
+            path = difference.known.path
+            if path in self._earlier:  # else the user may have removed it between two starts
+                self._missing[path] = difference.known
             elif difference.is_abandoned:
-                deletion = Change(difference.known.path, Kind.DELETED, _UNKNOWN, abandoned=MISSING)
-                self._earlier.setdefault(deletion.path, deletion)
+                self._earlier[path] = Change(path, Kind.DELETED, _UNKNOWN, abandoned=MISSING)
         for known, stamp, is_abandoned in self._differences.values():
             if is_abandoned:
                 change = Change(known.path, Kind.WRITTEN, _UNKNOWN, abandoned=stamp)
@@ -193,7 +223,7 @@ class FileTracker:
             _patch_renames()
             patch(os, "mkdir", around(self._mkdir), until=self._patches)
         if (
-            is_changed
+            self._changed_paths
             or self._abandoned
             or any(change.abandoned for change in self._earlier.values())
         ):
@@ -203,20 +233,38 @@ class FileTracker:
                 patch(os.path, name, around(self._exists), until=self._patches)
 
     def end_step(self) -> None:
-        self._created = ""
+        self._created = {}
+        while self._unconfirmed:
+            change = self._unconfirmed[0]
+            if self._loop.version().step < change.version.step + _STEPS_UNTIL_VERDICT:
+                break
+            del self._unconfirmed[0]
+            if self._journal.changes.get(change.path) is change:
+                notify(lambda change=change: self._add(replace(change, is_unconfirmed=False)))
+
+    def check_end(self) -> None:
+        """Raise ConfigError if the training has left a file that may have wrong values."""
+        step = self._loop.version().step
+        for stamp, change in self._abandoned.items():
+            is_repeated = change.is_unconfirmed and change.version.step < step
+            if is_repeated and notify(stamp_of, change.path) == stamp:
+                raise ConfigError(
+                    f"{change.path} may have wrong values. Step {change.version.step} replaced it "
+                    "after a collective that a fault may have aborted, and the repeated steps have "
+                    "not written it again. The protected state is right. Check this file, and then "
+                    "remove it, or accept it with `touch`"
+                )
 
     def crash(self) -> None:
-        """Note that the script ends this step on purpose. Its newest file then stays visible.
-
-        Users try a recovery with a script that crashes only while a file is missing. After any
-        other fault, such a file may be the mark of work that the recovery has undone.
-        """
+        """Note that the script sends a signal to itself, or ends its process."""
         if self._origin() is Origin.SCRIPT:
-            self.keep_note()
+            self.keep_note(notes.present_calls())
 
-    def keep_note(self) -> None:
-        if (change := self._journal.changes.get(self._created)) is not None:
-            self._journal.add(replace(change, is_note=True))
+    def keep_note(self, crash: notes.Calls) -> None:
+        """Let the newest file of this step stay visible, if it was made for this crash."""
+        for path, creation in self._created.items():
+            if path in self._journal.changes and notes.always_leads_to(creation, crash):
+                self._add(replace(self._journal.changes[path], is_note=True))
 
     def _exit(self, below: Any, *args: Any) -> None:
         notify(self.crash)
@@ -228,6 +276,8 @@ class FileTracker:
 
     def close(self) -> None:
         operations.listener = None
+        if self.backup is not None:
+            self.backup.close()
         self._patches.close()
 
     # ------------------------------------------------------------ reads
@@ -236,7 +286,8 @@ class FileTracker:
         if self._restored is None or path.startswith(f"{self._directory}/"):
             return None  # the checks of the setup verify what it has read
         change = self._abandoned_change(path)
-        is_old = change is None and os.stat(path).st_ctime_ns < self._began_ns
+        is_used = change is not None or path in self.known or path in self._changed_paths
+        is_old = not is_used and os.stat(path).st_ctime_ns < self._began_ns
         if is_old and not (self._differences and stamp_of(path) in self._differences):
             return None
         if (origin := self._origin()) is Origin.RUNTIME:
@@ -256,19 +307,20 @@ class FileTracker:
         self._refuse(path, change, origin)
 
     def _note_read(self, path: str, stamp: Stamp, version: Version) -> None:
-        if stamp in self._differences:  # nothing shows who has changed it
-            self._say(path, "has a newer time than at the checkpoint, and is read as it is")
         is_text = _is_small_text(path)
         self._want_checkpoint(("read", is_text), is_routine=is_text)
         self.known.note_read(path)
-        self._reads.add(path, stamp, version)
+        if (read := self._reads.add(path, stamp, version)) and self.backup is not None:
+            self.backup.add_read(read, self._reads.find(path, version))
 
     def _copy(self, path: str, stamp: Stamp, version: Version) -> str | None:
         """Return a file with the content that a path has had at this version, or None."""
-        if (copy := self._reads.find(path, version)) or stamp not in self._differences:
+        if copy := self._reads.find(path, version):
             return copy
-        known = self._differences[stamp].known
-        if known.path != path or known.content is None:
+        known = self._missing.get(path) if stamp == MISSING else None
+        if (difference := self._differences.get(stamp)) is not None:
+            known = difference.known
+        if known is None or known.path != path or known.content is None:
             return None
         self._say(path, "is read with its content at the checkpoint, until it is written again")
         return self._reads.copy_with(path, known.content)
@@ -283,26 +335,30 @@ class FileTracker:
         change = self._earlier.get(path)
         if change is not None and change.abandoned == MISSING and not os.path.lexists(path):
             # The file of another program, such as a flag, may come and go at any time.
-            is_own = change.created or self._reads.find(path, self._loop.version())
-            return change if is_own and self._loop.version() <= change.version else None
+            version, known = self._loop.version(), self._missing.get(path)
+            is_own = change.created or (known and known.is_own) or self._reads.find(path, version)
+            return change if is_own and version <= change.version else None
         return self._abandoned.get(stamp_of(path)) if self._abandoned else None
 
     def _is_new(self, change: Change) -> bool:
         """Return whether a path did not exist at the restored step."""
-        return bool(change.created and self._restored and change.created >= self._restored)
+        if (restored := self._restored) is None:
+            return False
+        if change.absent is not None and change.absent[0] < restored <= change.absent[1]:
+            return True
+        return change.created is not None and change.created >= restored
 
     def _refuse(self, path: str, change: Change, origin: Origin) -> NoReturn:
         assert self._restored is not None
         verb = "deleted" if change.abandoned == MISSING else "written"
         cause = f"step {change.version.step} had already {verb} this file"
         cure = "Give each save a name of its own, and delete a file only when no step needs it"
-        restart = "A new start reads the file as it finds it, so first put the right one there"
+        restart = "To continue, first put the earlier file there, or accept this one"
         if difference := self._differences.get(change.abandoned or MISSING):
             time_s = "{}.{:09d}".format(*divmod(difference.known.modified_ns, 10**9))
-            restart = (
-                "To continue, put the earlier file there, or accept this one with "
-                f"`touch -m -d @{time_s} {shlex.quote(path)}`"
-            )
+            restart += f". Then run `touch -m -d @{time_s} {shlex.quote(path)}`"
+        if self.backup is not None and self.backup.location:
+            restart += f". Also remove {self.backup.location}, which remembers the change"
         if change.version == _UNKNOWN:
             cause = "this file had already been replaced"
         elif change.version == _OVERWRITTEN:
@@ -339,7 +395,11 @@ class FileTracker:
             if change.abandoned != MISSING:
                 self._say(path, f"counts as missing until step {change.version.step} is repeated")
             return False
-        return True if self._reads.find(path, self._loop.version()) else None
+        version = self._loop.version()
+        if self._reads.find(path, version):
+            return True
+        self._num_tests[path] += version == change.version  # it may wait for the deletion
+        return (path in self._missing and self._num_tests[path] <= MAX_COUNT) or None
 
     # ------------------------------------------------------------ changes
 
@@ -445,6 +505,7 @@ class FileTracker:
     ) -> None:
         """Add a change to the journal, and ask for a checkpoint if it destroys something."""
         exists, known = os.path.lexists(path), self._journal.changes.get(path)
+        is_unconfirmed = False
         if self._restored is None:
             version = SET_UP
             if kind is not Kind.MADE_DIRECTORY and known is None:
@@ -455,17 +516,27 @@ class FileTracker:
             version = self._loop.version()
             if destroys := exists and not (is_temporary or self._is_temporary(path)):
                 if not (is_text := _is_small_text(path)):
-                    self._loop.before_replacing()
+                    is_unconfirmed = not self._loop.before_replacing() and kind is Kind.WRITTEN
                 self._want_checkpoint(path, is_routine=is_text)
             if moved is None and kind in (Kind.WRITTEN, Kind.DELETED):
                 is_own = not self._loop.follows_record()
                 self.known.note_change(path, is_own=is_own, replaces=destroys)
-        self._earlier.pop(path, None)
-        created, abandoned = None if exists else version, moved.abandoned if moved else None
-        self._journal.add(Change(path, kind, version, created, abandoned))
+        earlier = self._earlier.pop(path, None)  # the journal of this node may not have it
+        first = earlier.created if earlier else None
+        created = first and min(first, version) if exists else version
+        abandoned = moved.abandoned if moved else None
+        self._add(Change(path, kind, version, created, abandoned, is_unconfirmed=is_unconfirmed))
+        if is_unconfirmed:
+            self._unconfirmed.append(self._journal.changes[path])
         if kind is Kind.WRITTEN and not exists:
-            self._created = path
+            self._created = {path: notes.present_calls()}
             self._watch_exits()
+
+    def _add(self, change: Change) -> None:
+        self._journal.add(change)
+        if self.backup is not None and self._restored is not None:
+            kept = self._journal.changes.get(change.path)
+            self.backup.add_changes([kept or change], is_gone=kept is None)
 
     def _watch_exits(self) -> None:
         if not self._watches_exits:  # these functions raise no audit event

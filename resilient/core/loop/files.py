@@ -1,14 +1,17 @@
 """Connects the tracker of the script's files (core/files) with the steps and the other ranks."""
 
-import dis
 import sys
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 from types import GenericAlias
 
 import torch.distributed as dist
 
-from resilient.core import imports
 from resilient.core.devices.generation import GenerationContext
+from resilient.core.files import notes
+from resilient.core.files.backup import Backup, LostRead, read_backup
 from resilient.core.files.journal import Change, Stamp
 from resilient.core.files.known import Difference, KnownFiles
 from resilient.core.files.operations import notify
@@ -18,12 +21,17 @@ from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.epochs import Epochs
 from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.loop.steps import Steps
+from resilient.core.places import DiskPlace, place_of
 from resilient.core.protocol import startup
-from resilient.core.protocol.model import Version
+from resilient.core.protocol.model import ResumeKind, Version
+from resilient.core.protocol.storage import FILE_JOURNAL
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.gather import gather_merged
 from resilient.core.torch_private.process_groups import backend_of
 from resilient.errors import ConfigError
+
+_STORAGE_WAIT_S = 5.0
+"""How long a recovery from memory waits for the backup in a checkpoint directory that hangs."""
 
 
 class ScriptFiles(CallExtension):
@@ -51,11 +59,15 @@ class ScriptFiles(CallExtension):
         if (tracker := self._tracker) is None:
             return
         restored = Version(self._context.step, self._context.protected.live.num_sections)
-        changes = tracker.go_back(restored) if self._place.local_rank == 0 else []
+        backed_up, lost_reads = self._open_backup(tracker, restored)
+        changes = tracker.go_back(restored, backed_up) if self._place.local_rank == 0 else []
         changes = sorted(self._of_all(changes, Change), key=lambda change: change.time_ns)
         rank_state = self._context.protected.rank_state
         tracker.known = known = KnownFiles(rank_state.files)
-        tracker.begin_steps(restored, changes, self._differences(known) if restored.step else ())
+        differences = self._differences(known) if restored.step else ()
+        if self._place.generation or restored.step:
+            lost_reads = self._of_all(lost_reads, LostRead)
+        tracker.begin_steps(restored, changes, differences, lost_reads)
         rank_state.before_record.append(lambda: setattr(rank_state, "files", tracker.record()))
         memory, wishes = self._context.protected.memory, self._steps.checkpoints.wishes
         wishes.append(lambda: tracker.wanted_step > memory.step and memory.is_on)
@@ -65,14 +77,49 @@ class ScriptFiles(CallExtension):
             self._tracker.end_step()
 
     def note_error(self, error: BaseException) -> None:
-        """Treat a `raise` in the script as a crash on purpose; see `FileTracker.crash`."""
-        last = error.__traceback__
-        while last is not None and last.tb_next is not None:
-            last = last.tb_next
-        if self._tracker is None or last is None or not imports.is_of_script(last.tb_frame):
-            return
-        if last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]:
-            notify(self._tracker.keep_note)
+        """Treat a `raise` in the script as a crash on purpose."""
+        if (tracker := self._tracker) is not None:
+            notify(lambda: tracker.keep_note(notes.calls_of_raise(error)))
+
+    def finish(self) -> None:
+        if self._tracker is not None and self._place.local_rank == 0:
+            self._tracker.check_end()
+
+    def _open_backup(
+        self, tracker: FileTracker, restored: Version
+    ) -> tuple[list[Change], list[LostRead]]:
+        """Let the tracker write its backup. Return the content, if this rank has to read it."""
+        protected, own, settings = self._context.protected, self._place, startup.read_settings()
+        if (disk := protected.disk) is not None:
+            place, is_reader = place_of(disk.directory) / FILE_JOURNAL, own.rank == 0
+            tracker.backup = Backup(
+                lambda name, data: disk.put(f"{FILE_JOURNAL}/{name}", data), own.rank, str(place)
+            )
+        else:
+            folder = f"{FILE_JOURNAL}-{settings.job_number}"
+            place = DiskPlace(settings.job_directory) / folder
+            is_reader = own.local_rank == 0 and bool(settings.job_directory)
+            if (sender := protected.records.sender) is not None:
+                tracker.backup = Backup(
+                    lambda name, data: sender.send_file(f"{folder}/{name}", data), own.rank
+                )
+        found = Future[tuple[list[Change], list[LostRead]]]()
+
+        def read() -> None:
+            try:
+                if not (own.generation or restored.step):
+                    place.clear()  # a new training begins
+                found.set_result(read_backup(place, restored))
+            except Exception as error:
+                found.set_exception(error)
+
+        if is_reader:
+            threading.Thread(target=read, daemon=True).start()
+            if own.resume_point.kind is ResumeKind.DURABLE:
+                return found.result()
+            with suppress(OSError):  # this includes the timeout
+                return found.result(_STORAGE_WAIT_S)
+        return [], []
 
     def _differences(self, known: KnownFiles) -> list[Difference]:
         """Return the files that no rank has known in their present state. Collective."""
@@ -113,8 +160,8 @@ class ScriptFiles(CallExtension):
             return False
         return self._steps.is_in_ended_step(site_of(sys._getframe()))
 
-    def before_replacing(self) -> None:
-        self._steps.votes.before_replacing()
+    def before_replacing(self) -> bool:
+        return self._steps.votes.before_replacing()
 
     def refuse(self, error: ConfigError) -> None:
         self._steps.leave_with(error)

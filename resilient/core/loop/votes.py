@@ -123,18 +123,21 @@ class Votes:
             patch(torch, "save", around(when_confirmed), until=self._patches)
             patch(torch.nn.Module, "state_dict", around(when_confirmed), until=self._patches)
 
-    def before_replacing(self) -> None:
-        """Raise Interrupted if wrong values may be about to take the place of a good file.
+    def before_replacing(self) -> bool:
+        """Return whether a vote has confirmed all values that may now take the place of a file.
 
-        A rank that saves alone cannot vote on its collectives since the newest vote. If one of them
-        has ended with wrong values, another rank has begun an abort, so this one is about to hear
-        of it.
+        A rank that saves alone cannot vote on its collectives since the newest vote. So the new
+        file counts only after the next one; see `FileTracker.check_end`. If a collective has given
+        wrong values, an abort is on its way. A short wait for it usually saves the old file.
+
+        Raises:
+            Interrupted: the abort has come.
         """
         if not (self._needs_confirmation and self.are_on_device):
-            return
+            return True
         self.settle()
         if nccl.coverage.has_all():
-            return
+            return True
         torch.accelerator.synchronize(self._device)
         wait_s = min(_ABORT_SPREAD_S, _MAX_WAITING_SHARE * (time.monotonic() - self._waited_s))
         self._context.client.wait_abort(self._generation, wait_s)
@@ -142,6 +145,7 @@ class Votes:
         self._context.check(self._generation)
         if self._on_device is not None and not self._on_device.may_give_token():
             self.leave()
+        return False
 
     def close(self) -> None:
         """Release the votes, because the generation has ended."""

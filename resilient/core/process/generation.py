@@ -64,7 +64,7 @@ class RankGeneration:
         context.protected.context.node, context.protected.context.rack = start.node, start.rack
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
-            context.protected.records.send_to(record_transfer.RecordSender(connect))
+            context.protected.records.sender = record_transfer.RecordSender(connect)
         for extension in self._extensions:
             extension.enter(start)
 

@@ -35,20 +35,28 @@ MAX_RECORD_BYTES = 16 << 20
 _HEAD = struct.Struct("!II")  # the length and the checksum of a `_Write`
 _MAX_WRITE_BYTES = MAX_RECORD_BYTES + (1 << 16)
 _RECEIVE_BYTES = 1 << 16
+_NUM_FILES = 16
+"""The number of files that a new connection sends again."""
 
 
 class _Write(msgspec.Struct, frozen=True, array_like=True):
-    """The record of a rank for the checkpoint with this label."""
+    """The record of a rank for the checkpoint with this label, or a file with this name."""
 
     label: StateCopy
     rank: int
     data: bytes
+    name: str = ""
 
 
 _Key = tuple[Version, int, int]  # with the generation and the rank
 
 
-_encoder, _decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(_Write)
+_decoder = msgspec.msgpack.Decoder(_Write)
+
+
+def _pack(write: _Write) -> bytes:
+    body = msgspec.msgpack.encode(write)
+    return _HEAD.pack(len(body), zlib.crc32(body)) + body
 
 
 class RecordSender:
@@ -65,7 +73,8 @@ class RecordSender:
         self._connect = connect
         self._changed = threading.Condition()
         self._messages: dict[_Key, bytes] = {}  # oldest first
-        self._unsent: dict[_Key, bytes] = {}
+        self._files: dict[str, bytes] = {}  # the newest ones
+        self._unsent: dict[_Key | str, bytes] = {}
         self._rest = memoryview(b"")  # of the message that has begun
         self._socket: socket.socket | None = None
         self._has_failed = self._is_closed = False
@@ -79,11 +88,7 @@ class RecordSender:
         """
         if len(data) > MAX_RECORD_BYTES:
             return
-        key, body = (
-            (label.version, label.generation, rank),
-            _encoder.encode(_Write(label, rank, data)),
-        )
-        message = _HEAD.pack(len(body), zlib.crc32(body)) + body
+        key, message = (label.version, label.generation, rank), _pack(_Write(label, rank, data))
         with self._changed:
             for freed in [old for old in self._messages if old[0] not in kept]:
                 del self._messages[freed]
@@ -94,6 +99,17 @@ class RecordSender:
             self._write()
             if self._rest:
                 self._changed.notify_all()
+
+    def send_file(self, name: str, data: bytes) -> None:
+        """Send a small file for the temporary directory of the next node. This never blocks."""
+        if len(data) > MAX_RECORD_BYTES:
+            return
+        with self._changed:
+            self._files.pop(name, None)
+            self._files[name] = self._unsent[name] = _pack(_Write(StateCopy(0), 0, data, name))
+            self._files = dict([*self._files.items()][-_NUM_FILES:])
+            self._write()
+            self._changed.notify_all()
 
     def wait_sent(self) -> None:
         """Wait until the kernel has all records, unless the next node cannot be reached."""
@@ -141,7 +157,10 @@ class RecordSender:
         writable.register(connection, select.POLLOUT)
         with self._changed:
             # It is not known what has arrived through the connection before.
-            self._unsent, self._rest = dict(self._messages), memoryview(b"")
+            self._unsent, self._rest = (
+                dict([*self._messages.items(), *self._files.items()]),
+                memoryview(b""),
+            )
             self._socket, self._has_failed = connection, False
         while True:
             with self._changed:
@@ -159,12 +178,16 @@ class RecordReceiver:
 
     Args:
         store: takes the label, the rank and the bytes of each record.
+        store_file: takes the name and the bytes of each file.
     """
 
     def __init__(
-        self, connection: socket.socket, store: Callable[[StateCopy, int, bytes], None]
+        self,
+        connection: socket.socket,
+        store: Callable[[StateCopy, int, bytes], None],
+        store_file: Callable[[str, bytes], None] = lambda name, data: None,
     ) -> None:
-        self.connection, self._store = connection, store
+        self.connection, self._store, self._store_file = connection, store, store_file
         self._received = bytearray()
 
     def receive(self) -> bool:
@@ -181,7 +204,10 @@ class RecordReceiver:
             raise ConnectionError("the rank has closed the connection")
         self._received += data
         while (write := self._next_write()) is not None:
-            self._store(write.label, write.rank, write.data)
+            if write.name:
+                self._store_file(write.name, write.data)
+            else:
+                self._store(write.label, write.rank, write.data)
         return True
 
     def _next_write(self) -> _Write | None:

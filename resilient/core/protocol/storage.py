@@ -36,6 +36,10 @@ RESUMED_FROM = ".resumed-from"
 checkpoint. A scheduler repeats this command after a stop, and the job must not go back again."""
 
 
+FILE_JOURNAL = ".script-files"
+"""The directory beside the checkpoints with the backup of the journal of the script's files."""
+
+
 REQUEST_PREFIX = ".roll-back-"
 """Begins the names of the files beside the checkpoints that ask a job to go back."""
 

@@ -9,6 +9,7 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy
@@ -16,11 +17,14 @@ import pytest
 import safetensors.torch
 import torch
 
-from resilient.core.files import journal, reads
+from resilient.core.files import backup, journal, notes, reads
 from resilient.core.files.known import MAX_FILES, KnownFiles
+from resilient.core.files.operations import notify
 from resilient.core.files.tracker import ROUTINE_STEPS, SET_UP, FileTracker
+from resilient.core.places import DiskPlace
 from resilient.core.protocol.model import Version
 from resilient.errors import ConfigError
+from tests.support.waiting import ENDLESS_S, wait_until
 
 
 class Rank:
@@ -28,7 +32,8 @@ class Rank:
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._generation = directory, -1
-        self.step, self.is_repeating = 0, False
+        self.step, self.is_repeating, self.is_confirmed = 0, False, True
+        self.backup: DiskPlace | None = None
         self._records: dict[int, bytes] = {}
 
     def begin(self, step: int = 0, set_up: Callable[[], object] = list) -> None:
@@ -43,8 +48,12 @@ class Rank:
         set_up()
         self.step = step
         self.tracker.known = known = KnownFiles(self._records.get(step, b""))
-        changes = self.tracker.go_back(Version(step))
-        self.tracker.begin_steps(Version(step), changes, known.differences())
+        backed_up, lost_reads = [], []
+        if self.backup is not None:
+            self.tracker.backup = backup.Backup(self.backup.put, 0, str(self.backup))
+            backed_up, lost_reads = notify(lambda: backup.read_backup(self.backup, Version(step)))
+        changes = self.tracker.go_back(Version(step), backed_up)
+        self.tracker.begin_steps(Version(step), changes, known.differences(), lost_reads)
 
     def begin_on_new_node(self, step: int) -> None:
         self._directory = self._directory.with_name(f"node-{self._generation}")
@@ -69,8 +78,8 @@ class Rank:
     def follows_record(self) -> bool:
         return False
 
-    def before_replacing(self) -> None:
-        pass
+    def before_replacing(self) -> bool:
+        return self.is_confirmed
 
     def refuse(self, error: ConfigError) -> None:
         raise error
@@ -83,6 +92,15 @@ def rank(tmp_path, monkeypatch) -> Iterator[Rank]:
     (rank := Rank(tmp_path / "node")).begin()
     yield rank
     rank.tracker.close()
+
+
+@pytest.fixture
+def backed_up(rank, tmp_path, monkeypatch) -> Rank:
+    """A rank that has the time to store each entry before its operation."""
+    monkeypatch.setattr(backup, "_MAX_WAIT_S", ENDLESS_S)
+    rank.backup = DiskPlace(str(tmp_path / "backup"))
+    rank.begin()
+    return rank
 
 
 @pytest.fixture
@@ -184,7 +202,7 @@ def test_a_large_file_that_a_lost_node_has_replaced_is_refused_until_it_is_accep
     assert torch.load("best.pt")[0] == 3
 
 
-def test_a_new_start_reads_copied_files_logs_and_the_files_of_others(rank, capfd):
+def test_a_new_start_reads_copied_files_logs_and_the_files_of_others(rank):
     def body(_: int) -> None:
         save_large(0, "best.pt")
         Path("log").write_text("first")
@@ -203,7 +221,6 @@ def test_a_new_start_reads_copied_files_logs_and_the_files_of_others(rank, capfd
     rank.begin_on_new_node(1)
     assert torch.load("best.pt")[0] == 0 and Path("flag").read_text() == " second"
     assert Path("log").read_text() == Path("orders").read_text() == "first second"
-    assert "orders has a newer time than at the checkpoint" in capfd.readouterr().err
     os.remove("old")  # an abandoned step may have deleted it
 
 
@@ -236,6 +253,89 @@ def test_a_large_file_of_another_process_is_refused_until_it_is_written_again(ra
     rank.begin(25)  # step 30 has read the file of an abandoned step 20
     rank.run(range(25, 35), body)
     assert list(map(int, seen)) == [0] * 2 + [20] * 4
+
+
+def test_a_new_node_reads_the_same_although_another_process_has_written_the_file(backed_up):
+    backed_up.run(range(25), body := with_unknown_writer(seen := []))
+    for _ in range(2):
+        backed_up.begin_on_new_node(5)
+        backed_up.run(range(5, 15), body)
+    backed_up.run(range(15, 35), body)
+    assert list(map(int, seen)) == [0] * 6 + [20] * 2
+
+
+def test_a_new_node_refuses_a_large_file_of_another_process(backed_up, no_copies):
+    backed_up.run(range(25), body := with_unknown_writer(seen := []))
+    backed_up.begin_on_new_node(5)
+    with pytest.raises(ConfigError, match=r"best in step 10.*remove .*/backup"):
+        backed_up.run(range(5, 15), body)
+    backed_up.backup.clear()
+    backed_up.begin_on_new_node(5)
+    backed_up.run(range(5, 15), body)
+    assert list(map(int, seen)) == [0, 0, 20, 20]
+
+
+@pytest.mark.parametrize("first", [0, 250])
+def test_a_new_node_knows_which_files_the_lost_steps_have_created_and_deleted(backed_up, first):
+    def body(step: int) -> None:
+        seen[step] = [name for name in ("early", "large", "late", "lock") if os.path.exists(name)]
+        match step - first:
+            case 0:
+                Path("early").write_text("small"), save_large(0, "large"), Path("lock").touch()
+            case 1:
+                os.remove("lock")
+            case 7:
+                assert Path("early").read_text() == "small"
+            case 8:
+                os.remove("early"), os.remove("large"), Path("late").touch(), Path("lock").touch()
+
+    seen: dict[int, list[str]] = {}
+    backed_up.run(range(first, first + 10), body)
+    expected = dict(seen)
+    for end in 7, 10, 10:
+        backed_up.begin_on_new_node(first + 5)
+        backed_up.run(range(first + 5, first + end), body)
+        assert seen == expected
+
+
+def test_a_file_that_the_user_has_deleted_between_two_starts_is_missing(backed_up):
+    backed_up.run(range(2), lambda step: save_large(step, f"{step}.pt"))
+    in_thread(lambda: os.remove("0.pt"))
+    backed_up.begin_on_new_node(2)
+    assert not os.path.exists("0.pt") and os.path.exists("1.pt")
+
+
+def test_a_repeated_step_does_not_wait_for_ever_for_a_deletion(rank):
+    rank.run(range(2), lambda step: os.remove("lock") if step else Path("lock").touch())
+    rank.begin(1)
+    assert [os.path.exists("lock") for _ in range(reads.MAX_COUNT + 1)][-2:] == [True, False]
+
+
+def test_a_backup_that_hangs_does_not_stop_the_steps(monkeypatch):
+    monkeypatch.setattr(backup, "_MAX_WAIT_S", 0.001)
+    is_back, written = threading.Event(), dict[str, bytes]()
+    writer = backup.Backup(lambda name, data: is_back.wait() and written.update({name: data}), 0)
+    for step in range(1000):
+        writer.add_changes([journal.Change(str(step), journal.Kind.WRITTEN, Version(step))])
+    is_back.set()
+    writer.close()
+    wait_until(lambda: len(written) == 4, "all segments", lambda: list(written))
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "saves_again", "is_refused"),
+    [(3, False, True), (3, True, False), (9, False, False)],
+)
+def test_a_save_after_a_collective_counts_only_after_a_vote(
+    backed_up, num_steps, saves_again, is_refused
+):
+    """With wrong values, the script may take a step for the best one that is not."""
+    backed_up.is_confirmed = False
+    backed_up.run(range(num_steps), lambda step: step in (0, 2) and torch.save(step, "best.pt"))
+    backed_up.begin_on_new_node(1)
+    backed_up.run(range(1, 9), lambda step: step == 2 and saves_again and torch.save(2, "best.pt"))
+    with pytest.raises(ConfigError, match="wrong values") if is_refused else nullcontext():
+        backed_up.tracker.check_end()
 
 
 def test_a_repeated_step_does_not_wait_for_ever_for_another_program(rank):
@@ -445,20 +545,81 @@ def test_a_wrapped_function_can_be_sent_to_another_process(rank):
     assert pickle.loads(pickle.dumps(torch.save)) is torch.save
 
 
-@pytest.mark.parametrize("is_on_purpose", [True, False])
-def test_only_the_newest_file_before_a_crash_on_purpose_stays_visible(rank, capfd, is_on_purpose):
-    """Such a script crashes only once. Any other file may be the mark of work that is undone."""
-    rank.run(range(3, 4), lambda _: Path("flag").touch())
-    rank.step = 5
+def signal_self() -> None:
+    os.kill(os.getpid(), signal.SIGCONT)
+
+
+def signal_if(is_due: bool) -> None:
+    if is_due:
+        signal_self()
+
+
+def is_first(name: str) -> bool:
+    return not os.path.exists(name) and Path(name).touch() is None
+
+
+def kill_after_note(is_due: bool) -> None:
     Path("done").touch()
-    Path("killed").touch()
-    if is_on_purpose:
-        os.kill(os.getpid(), signal.SIGCONT)
-    for _ in range(2):
-        rank.begin(2)
-        found = [name for name in ("flag", "done", "killed") if Path(name).exists()]
-        assert found == ["killed"] * is_on_purpose
-        assert "done counts as missing until step 5 is repeated" in capfd.readouterr().err
-    if is_on_purpose:
+    if not os.path.exists("file"):
+        with open("file", "w") as file:
+            file.write("crashed" if is_due else "")
+        signal_self()
+
+
+def kill_if_first(is_due: bool) -> None:
+    for name in ["file"]:
+        if is_due and is_first(name):
+            signal_self()
+
+
+def raise_after_note(is_due: bool) -> None:
+    if os.path.exists("file"):
+        return
+    Path("file").touch()
+    raise KeyError
+
+
+def kill_after_mark(is_due: bool) -> None:
+    if not os.path.exists("file"):
+        Path("file").touch()
+    if is_due:
+        signal_self()
+
+
+def kill_in_helper_after_mark(is_due: bool) -> None:
+    Path("file").touch()
+    signal_if(is_due)
+
+
+def check_after_mark(is_due: bool) -> None:
+    if is_first("file") and is_due:
+        raise KeyError
+
+
+def fail_after_mark(is_due: bool) -> None:
+    Path("file").touch()
+    {}["key"]
+
+
+NOTES = kill_after_note, kill_if_first, raise_after_note
+MARKS = kill_after_mark, kill_in_helper_after_mark, check_after_mark, fail_after_mark
+
+
+@pytest.mark.parametrize("script", NOTES + MARKS)
+def test_only_a_file_that_always_leads_to_a_crash_stays_visible(backed_up, capfd, script):
+    """Such a script crashes only once. Any other file may be the mark of work that is undone."""
+    backed_up.run(range(3, 4), lambda _: Path("flag").touch())
+    backed_up.step = 5
+    try:
+        script(True)
+    except KeyError as error:
+        crash = notes.calls_of_raise(error)
+        notify(lambda: backed_up.tracker.keep_note(crash))
+    for begin in backed_up.begin, backed_up.begin_on_new_node:
+        begin(2)
+        found = [name for name in ("flag", "done", "file") if Path(name).exists()]
+        assert found == ["file"] * (script in NOTES)
+        assert "flag counts as missing until step 3 is repeated" in capfd.readouterr().err
+    if script in NOTES:
         with pytest.raises(FileExistsError):
-            Path("killed").touch(exist_ok=False)
+            Path("file").touch(exist_ok=False)

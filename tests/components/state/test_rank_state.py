@@ -472,7 +472,7 @@ def test_what_a_rank_sends_does_not_grow_with_the_job(store):
         ours, theirs = socket.socketpair()
         state = on_node(store)
         state.attach({"stats": resilient.State(total=0.0)}, (), 1, (1, world_size, 1))
-        state.records.send_to(RecordSender(lambda ours=ours: ours))
+        state.records.sender = RecordSender(lambda ours=ours: ours)
         state.begin()
         wait_until(lambda theirs=theirs: select.select([theirs], [], [], 0)[0], "the connection")
         theirs.recv(1 << 20)

@@ -58,7 +58,7 @@ class MemoryKeeper:
         self._options, self._processes = options, processes
         self._see, self._say, self._connect, self._trains = see, say, connect, trains
         self.shared = NodeMemory.create(options.num_slots)
-        self.received_records = ReceivedRecords(LooseImages(self.shared))
+        self.received_records = ReceivedRecords(LooseImages(self.shared), options.launch.scratch)
         self.budget = MemoryBudget(options, self.shared, zygote, see, say)
         self.writer = WriterProcess(zygote, self.shared, say, lambda: connect(None))
         self._reported: tuple[StateCopy, ...] = ()

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -11,16 +12,22 @@ from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.node_memory.loose import RECEIVED, LooseImages
 
 if TYPE_CHECKING:
+    from resilient.core import places
     from resilient.core.protocol import record_transfer
 else:
+    places = on_demand.module("resilient.core.places")
     record_transfer = on_demand.module("resilient.core.protocol.record_transfer")
 
 
 class ReceivedRecords:
-    """The connections on which the ranks of the previous node send their records."""
+    """The connections on which the ranks of the previous node send their records.
 
-    def __init__(self, store: LooseImages) -> None:
-        self._store = store
+    Args:
+        directory: the temporary one of the job, which gets the files that they send, or "".
+    """
+
+    def __init__(self, store: LooseImages, directory: str) -> None:
+        self._store, self._directory = store, directory
         self._receivers: dict[int, record_transfer.RecordReceiver] = {}  # by rank
 
     def receive(self, rank: int, fd: int) -> None:
@@ -28,12 +35,19 @@ class ReceivedRecords:
         self._read_all(rank)
         self._disconnect(rank)
         connection = socket.socket(fileno=os.dup(fd))
-        self._receivers[rank] = record_transfer.RecordReceiver(connection, self._keep)
+        self._receivers[rank] = record_transfer.RecordReceiver(
+            connection, self._keep, self._keep_file
+        )
         asyncio.get_running_loop().add_reader(connection, self._read, rank)
 
     def _keep(self, label: StateCopy, rank: int, record: bytes) -> None:
         with suppress(OSError):  # a restore that lacks this record says so
             self._store.keep_record(label, rank, RECEIVED, record)
+
+    def _keep_file(self, name: str, data: bytes) -> None:
+        if self._directory and re.fullmatch(r"\.[\w-]+/[\w-]+", name):
+            with suppress(OSError):
+                places.DiskPlace(self._directory).put(name, data, is_durable=False)
 
     def flush(self) -> None:
         """Store all records that have arrived, because a worker is about to read the store."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.protocol.storage import (
+    FILE_JOURNAL,
     GIVEN_UP,
     REQUEST_PREFIX,
     RESUMED_FROM,
@@ -116,11 +117,13 @@ def _say_gone_back(options: CheckpointOptions, step: int) -> None:
 
 
 def finish(options: CheckpointOptions, last_step: int) -> None:
-    """Let the command go back again if the training that it has begun is complete on disk."""
+    """Remove what only an unfinished training needs, if the training is complete on disk."""
     with suppress(CheckpointError):
         if checkpoint_catalog.find(options.directory, last_step):
             _forget_requests(options)
             _forget_choice(options)
+            with suppress(OSError):
+                (options.place / FILE_JOURNAL).clear()
 
 
 def _forget_requests(options: CheckpointOptions) -> None:

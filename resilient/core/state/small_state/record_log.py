@@ -36,6 +36,7 @@ class RecordLog:
         local_rank: says which records in the store of the node are this rank's own. None: the
             process has not protected anything yet, so none of them are.
         may_publish: returns whether the record of a step may leave the process.
+        sender: takes the records to the next node, until `end_sending`.
 
     Args:
         note: is called with each line that the user should read.
@@ -49,7 +50,7 @@ class RecordLog:
         self.local_rank: int | None = None
         self.may_publish: Callable[[int], bool] = lambda step: True
         self._note, self._node_store = note, store
-        self._sender: RecordSender | None = None
+        self.sender: RecordSender | None = None
         self._label = StateCopy(0)  # of `checkpoint`
         self._has_warned = False
 
@@ -91,18 +92,14 @@ class RecordLog:
                     f"rank {record.rank}: the memory checkpoint of step {label.step} lacks its "
                     f"per-rank state, because the node cannot keep it: {error}"
                 )
-        if self._sender is not None:
+        if self.sender is not None:
             kept = {*self.in_process, *(image.label.version for image in store.records())}
-            self._sender.send(label, record.rank, data, kept)
+            self.sender.send(label, record.rank, data, kept)
 
     def amend(self, step: int, next_step: bytes) -> None:
         """Store the record of this step again with another `next_step`, if it is the newest one."""
         if step == self._label.step:
             self.store(self._label, replace(self.checkpoint, next_step=next_step))
-
-    def send_to(self, sender: RecordSender) -> None:
-        """Send the records to the next node, until `end_sending`."""
-        self._sender = sender
 
     def enter(self, version: Version, generation: int) -> None:
         """Begin a generation at a version: forget the later records, and send the other ones.
@@ -114,22 +111,22 @@ class RecordLog:
         if (store := self._node_store) is None:
             return
         store.free_abandoned(version, generation)
-        if self._sender is None:
+        if self.sender is None:
             return
         own = [image for image in store.records() if image.local_rank == self.local_rank]
         # Another rank of the node may still be freeing an abandoned one.
         versions = {image.label.version for image in own if image.label.version <= version}
         for image in reversed(own):
             if image.label.version in versions and (data := store.read_record(image)):
-                self._sender.send(image.label, image.rank, data, versions)
-        self._sender.wait_sent()
+                self.sender.send(image.label, image.rank, data, versions)
+        self.sender.wait_sent()
 
     def end_sending(self) -> None:
         """Wait briefly for the unsent records, because this rank may move to another node."""
-        if self._sender is not None:
-            self._sender.wait_sent()
-            self._sender.close()
-        self._sender = None
+        if self.sender is not None:
+            self.sender.wait_sent()
+            self.sender.close()
+        self.sender = None
 
     # ------------------------------------------------------------ finding records
 

@@ -1,9 +1,15 @@
 """The script's own files change no result, wherever a fault falls."""
 
+import os
+import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import torch
+
+from tests.jobs.launcher.harness import descendants_of
+from tests.support.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("files_script.py")
 
@@ -56,11 +62,15 @@ def main(job):
                 torch.save(model.state_dict(), "best.pt")
             if job.step % 10 == 4 and job.step > 10:
                 model.load_state_dict(torch.load("best.pt"))
+            if job.step == 25 and not os.path.exists(f"halved-{job.rank}"):
+                optimizer.param_groups[0]["lr"] /= 2
+                open(f"halved-{job.rank}", "w").close()
             torch.distributed.barrier()
             if job.step == 29 and "die" in sys.argv:
                 while not os.path.exists(sys.argv[-1]):
                     pass
                 os.kill(os.getpid(), 9)
+    os.remove(f"halved-{job.rank}")
     if job.rank == 0:
         print(model.module.weight.tolist())
 
@@ -70,7 +80,8 @@ main()
 
 @pytest.mark.slow
 def test_a_new_start_does_not_read_the_files_of_the_lost_steps(launch, launcher, tmp_path):
-    """Step 24 must load the weights of step 17, which step 27 has replaced."""
+    """Step 24 must load the weights of step 17, which step 27 has replaced. Step 25 must not take
+    its work for done."""
     keywords = {"script": launcher.script(BACK_TO_BEST), "num_ranks": 2}
     expected = launch(**keywords).wait().stdout
     options = f"--checkpoint-dir={tmp_path / 'saved'}", "--checkpoint-every=20"
@@ -79,7 +90,55 @@ def test_a_new_start_does_not_read_the_files_of_the_lost_steps(launch, launcher,
     assert launch(*options, *only_disk, arguments=arguments, **keywords).wait().code
     run = launch(*options, **keywords).wait()
     assert (run.code, run.stdout) == (0, expected) and expected, run.text()
-    assert "best.pt is read with its content at the checkpoint" in run.stderr, run.text()
+    assert not (tmp_path / "saved/.script-files").exists()
+
+
+LOST_NODE = """
+import os, pathlib, time, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 12:
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if job.step == 9:
+            is_done = os.path.exists("halved")
+            torch.distributed.barrier()
+            if not is_done:
+                optimizer.param_groups[0]["lr"] /= 2
+            if not is_done and job.rank == 0:
+                pathlib.Path("halved").touch()
+            if job.generation == 0:
+                print("rank", job.rank, "waits", flush=True)
+                time.sleep(1e6)
+        job.commit()
+    print("rate", optimizer.param_groups[0]["lr"], flush=True)
+
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_work_that_a_lost_node_has_marked_as_done_is_repeated(launcher, etcd):
+    """The job has no checkpoint directory, so only the next node knows of the file."""
+    options = "--nnodes=1:2", "--rdzv-backend=etcd3", f"--rdzv-endpoint={etcd.endpoint}"
+    options += "--rdzv-id=files", "--rdzv-conf=last_call_timeout=1000", launcher.script(LOST_NODE)
+    agents = [launcher(*options) for _ in range(2)]
+
+    def seen() -> list[str]:
+        return [agent.stderr for agent in agents]
+
+    wait_until(lambda: all("waits" in agent.stdout for agent in agents), "step 9", seen)
+    lost, kept = sorted(agents, key=lambda agent: "rank 0" not in agent.stdout)
+    for pid in lost.pid, *descendants_of(lost.pid):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    assert kept.wait() == 0 and "rate 0.5" in kept.stdout, seen()
 
 
 MARKS = """
@@ -98,6 +157,10 @@ def main(job):
             optimizer.param_groups[0]["lr"] /= 2
         if (job.step, job.rank) == (1, 0) and is_first("killed"):
             os.kill(os.getpid(), 9)
+        if job.step == 2 and is_first(f"tripled-{job.rank}"):
+            optimizer.param_groups[0]["lr"] *= 3
+        if (job.step, job.generation) == (2, 1) and job.rank:
+            raise RuntimeError("not for the file")
         if (job.step, job.rank) == (4, 1) and is_first("exited"):
             os._exit(1)
         if (job.step, job.rank) == (7, 0) and is_first("raised"):
@@ -115,7 +178,7 @@ main()
 @pytest.mark.slow
 def test_a_script_crashes_once_for_each_note_and_repeats_its_marked_work(launch, launcher):
     run = launch(script=launcher.script(MARKS), num_ranks=2).wait()
-    assert (run.code, run.stdout) == (0, "3 0.5\n" * 2), run.text()
+    assert (run.code, run.stdout) == (0, "4 1.5\n" * 2), run.text()
 
 
 AFTER_COMMIT = """
