@@ -49,7 +49,8 @@ class Diary:
         That is the oldest checkpoint in the memory of this node, because a newer one may not have
         reached the other nodes yet.
         """
-        num_kept = min(job._call.context.protected.context.memory_checkpoints.steps(), default=0)
+        labels = job._call.context.protected.memory_checkpoints.memory.labels()
+        num_kept = min((label.step for label in labels), default=0)
         self.write("commit", job.generation, job.rank, step, num_kept)
 
 

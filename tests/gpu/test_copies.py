@@ -18,10 +18,11 @@ from resilient.core.state.disk.checkpoint_files import DiskRequest
 from resilient.core.state.encoding import encode
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import ToHost
+from resilient.core.state.training.sources import open_checkpoint
 from resilient.core.state.watch import WriteWatch
 from tests.components.data.loaders import make_loader, steps_of
 from tests.components.state.objects.test_attributes import Rank
-from tests.components.state.writing import checkpoint_step, part_of
+from tests.components.state.writing import checkpoint_step, part_of, steps_in_memory
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_emulated, only_hardware
 
@@ -166,7 +167,9 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monke
         assert checkpoints.has_submitted_slot()
         took_s = time.perf_counter() - began_s
         memory.release(0)
-    copy = checkpoints.open(next(its for its in checkpoints.labels() if its.step == 3)).snapshot()
+    copy = open_checkpoint(
+        checkpoints.memory, next(its for its in checkpoints.memory.labels() if its.step == 3)
+    ).snapshot()
     checkpoints._slots._unmap([0])
     memory.close()
     assert copy.parameters.keys() == tensors.keys()
@@ -192,13 +195,15 @@ def test_the_optimizer_waits_for_a_copy_and_the_host_does_not(monkeypatch) -> No
     checkpoints.wait_for_copies()
     for tensor in tensors.values():
         tensor.zero_()
-    assert not checkpoints.steps()
+    assert not steps_in_memory(checkpoints)
     may_end.set()
     checkpoints.finish()
     finish("cuda")
     (copy,) = checkpoints.copier.to()
     assert copy.waited_s >= 0 and not copy.is_torn
-    torch.testing.assert_close(checkpoints.open(label).tensors, before, rtol=0, atol=0)
+    torch.testing.assert_close(
+        open_checkpoint(checkpoints.memory, label).tensors, before, rtol=0, atol=0
+    )
     checkpoints.unmap()
     memory.close()
 

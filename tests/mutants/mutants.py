@@ -88,7 +88,7 @@ MUTANTS = {
     ),
     "the checkpoints of abandoned steps stay": Mutant(
         "resilient/core/state/protect.py",
-        old="self.memory_checkpoints.erase_after(point.version)",
+        old="self.memory_checkpoints.memory.erase_if(lambda label: label.version > point.version)",
         new="pass",
         killer=PROTECT + "test_the_memory_checkpoints_of_abandoned_steps_are_erased",
     ),
@@ -205,7 +205,7 @@ MUTANTS = {
         killer=PROTECT + "test_a_section_counts_only_after_its_vote[True]",
     ),
     # ------------------------------------------------------------ other meshes and sizes
-    "two heirs of a rank draw the same numbers": Mutant(
+    "two successors of a rank draw the same numbers": Mutant(
         "resilient/core/state/moving/restore.py",
         old="data if is_first else without_generators(data)",
         new="data",

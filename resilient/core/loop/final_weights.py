@@ -92,9 +92,9 @@ class FinalWeights:
         self._keep(is_sure=is_sure)
 
     def lose_loop(self) -> None:
-        """Watch the parameters of an open step, because the script may catch the error and end.
+        """Watch the parameters of a step without a checkpoint, because of an error.
 
-        Most errors lead to a recovery, which a copy would delay.
+        The script may catch it and end. Most errors lead to a recovery, which a copy would delay.
         """
         steps, registry = self._steps, self._protected.registry
         if self._is_open() and registry:

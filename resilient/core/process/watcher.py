@@ -100,7 +100,7 @@ class Watcher:
             self._native_look = _NativeLook(self._page, device)
 
     def _run(self) -> None:
-        progress_ns, looked_s = 0, time.monotonic()
+        progress_ns, sampled_s = 0, time.monotonic()
         idle = () if self._is_unmodified else _IDLE
         while self._all[-1] is self:
             time.sleep(LOOK_EVERY_S)
@@ -109,9 +109,9 @@ class Watcher:
                 self._waited_s = self._asked_at_s = 0.0
                 self._page.show(Sight(now_s))
             else:  # a pause of the whole process does not count, as in the detector
-                passed_s = min(now_s - looked_s, QUANTUM_S)
+                passed_s = min(now_s - sampled_s, QUANTUM_S)
                 self._page.show(self._look(now_s, passed_s))
-            progress_ns, looked_s = reading.progress_ns, now_s
+            progress_ns, sampled_s = reading.progress_ns, now_s
             if self._native_look is not None:
                 self._native_look.postpone(now_s)
         if self._native_look is not None:

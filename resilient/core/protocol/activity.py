@@ -27,7 +27,7 @@ class Sight(NamedTuple):
     """The watcher's observation of a worker's training thread.
 
     Attributes:
-        looked_s: the time of this look; 0 if there was none yet.
+        sampled_s: the time of this sample; 0 if there was none yet.
         waited_s: for how long the thread has been in one wait for other ranks or for its device.
         timeout_s: how long torch would let it wait.
         is_debugged: it is in a debugger.
@@ -36,7 +36,7 @@ class Sight(NamedTuple):
         place: the innermost line of the script, as "validate (train.py:40)", or "".
     """
 
-    looked_s: float = 0.0
+    sampled_s: float = 0.0
     waited_s: float = 0.0
     timeout_s: float = TORCH_TIMEOUT_S
     is_debugged: bool = False

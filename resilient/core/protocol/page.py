@@ -37,7 +37,7 @@ _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _DURABLE_STEP,
     8
 )
 _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(10, 13)
-_LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
+_SAMPLED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
 _NUM_SHARDS, _NEEDED_BYTES, _NUM_OWN_SHARDS, _SHARDS = range(21, 25)
 _WAITS_WITH_GIL, _ABORT_SEMAPHORE = 31, 32  # the semaphore takes four words
 
@@ -250,7 +250,7 @@ class Page:
         self.words[_IS_DEBUGGED] = sight.is_debugged
         self.words[_IS_IN_VOTE] = sight.is_in_vote
         self.words[_WAITS_FOR_DATA] = sight.waits_for_data
-        self.words[_LOOKED_NS] = int(1e9 * sight.looked_s)
+        self.words[_SAMPLED_NS] = int(1e9 * sight.sampled_s)
 
     def write_text(self, offset: int, text: str) -> None:
         data = text.encode(errors="replace")[: TEXT_BYTES - 1]
@@ -290,14 +290,14 @@ class Page:
 
     def sight(self) -> Sight:
         words = self.words
-        if not words[_LOOKED_NS]:
+        if not words[_SAMPLED_NS]:
             return Sight()
-        looked_s, waited_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3
+        sampled_s, waited_s = words[_SAMPLED_NS] / 1e9, words[_WAITED_MS] / 1e3
         if self.waits_with_gil:  # the watcher has not run since this wait began
             now_s = time.monotonic()
-            looked_s, waited_s = now_s, now_s - looked_s
+            sampled_s, waited_s = now_s, now_s - sampled_s
         return Sight(
-            looked_s=looked_s,
+            sampled_s=sampled_s,
             waited_s=waited_s,
             timeout_s=words[_TIMEOUT_MS] / 1e3,
             is_debugged=bool(words[_IS_DEBUGGED]),

@@ -161,10 +161,10 @@ class Persisted(Event, FromWorker, frozen=True):
     Attributes:
         step: the newest step that is complete on disk. None if there is none, or if the worker has
             not written the first shard.
-        note: why the write or the look has failed; "" if it has not.
+        note: why the write or the scan has failed; "" if it has not.
         attempt: the value in the Persist that this event answers; 0 after ScanCheckpoints.
         poison: the write has failed because of this, so no further attempt with this copy helps.
-        outage: the look has failed because of this; see `ErrorInfo`.
+        outage: the scan has failed because of this; see `ErrorInfo`.
     """
 
     worker: Worker

@@ -28,14 +28,10 @@ class CheckpointState:
         watch: has the checksums of the tensor state when it was read.
         is_dirty: the step is known to be lost: an optimizer has begun, or `verify` has failed.
         is_confirmed: all ranks have voted for this state, or have restored it.
-
-    Args:
-        watch: of tensors with the same values. Otherwise the tensor state is read now.
     """
 
-    def __init__(self, snapshot: StateSnapshot, watch: WriteWatch | None = None) -> None:
-        self.snapshot = snapshot
-        self.watch = watch or WriteWatch(self.tensors())
+    def __init__(self, snapshot: StateSnapshot, watch: WriteWatch) -> None:
+        self.snapshot, self.watch = snapshot, watch
         self.is_dirty = self.is_confirmed = False
         self._marks: dict[str, int] | None = None
 

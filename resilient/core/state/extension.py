@@ -2,8 +2,8 @@
 
 A generation calls the hooks of each `StateExtension` in this order:
 
-    Protected.protect   own_objects, report, agree, after_load, restored
-    each checkpoint     check_copy, checkpoint_begins
+    Protected.protect   own_objects, report, agree, restored
+    each checkpoint     check_copy
 
 All ranks call them at the same points, so those of `Protected.protect` may run collectives.
 """
@@ -12,19 +12,9 @@ from collections.abc import Iterable, Mapping, Set
 from typing import Protocol
 
 from resilient.core.extensions import ByType
-from resilient.core.protocol.model import ResumePoint, StateCopy
+from resilient.core.protocol.model import ResumePoint
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.parts import Part
-
-
-class StateSource(Protocol):
-    """A place with copies of the state."""
-
-    def labels(self) -> list[StateCopy]:
-        """Return the labels of the copies that are complete and intact now."""
-
-    def open(self, label: StateCopy) -> Part:
-        """Return the part with one of these labels. No tensor is copied."""
 
 
 class CopyCheck(Protocol):
@@ -60,9 +50,6 @@ class StateExtension:
     def agree(self, reports: Set[bytes]) -> None:
         """Take the different results of `report` on all ranks. Empty ones are left out."""
 
-    def after_load(self, resume_point: ResumePoint) -> None:
-        """Look at the objects, which have the state now. The ranks have not compared it yet."""
-
     def restored(self, resume_point: ResumePoint) -> None:
         """Complete the restore, which all ranks have accepted. No copy has been made yet."""
 
@@ -71,9 +58,6 @@ class StateExtension:
     def check_copy(self, part: Part) -> CopyCheck | None:
         """Begin to scan a part that is to become a checkpoint. This must not wait for a device."""
         return None
-
-    def checkpoint_begins(self) -> None:
-        """Note that this rank begins its share of a checkpoint that outlives the job."""
 
 
 class StateExtensions(ByType):

@@ -40,18 +40,18 @@ def find_owners(names: Iterable[str], group: Any) -> Owners:
     }
 
 
-def heirs_of(old: Owners, new: Owners) -> dict[int, int]:
+def origins_of(old: Owners, new: Owners) -> dict[int, int]:
     """Return the ranks that continue with the state of a certain old rank, each with this rank.
 
     This is the rank with the same number. If that one had none of the objects, it is the first old
     owner. So an object of the last rank, for example, goes to the new last rank.
     """
-    heirs = {rank: rank for ranks in [(0,), *new.values()] for rank in ranks}
+    origins = {rank: rank for ranks in [(0,), *new.values()] for rank in ranks}
     names = sorted(old.keys() & new.keys())
     had_one = {rank for name in names for rank in old[name]}
     for name in names:
-        heirs |= dict.fromkeys(set(new[name]) - had_one, old[name][0])
-    return heirs
+        origins |= dict.fromkeys(set(new[name]) - had_one, old[name][0])
+    return origins
 
 
 def object_of(key: str) -> str:

@@ -220,7 +220,7 @@ class Protected:
 
         # Forget the steps that the job has given up.
         if self.memory_checkpoints is not None:
-            self.memory_checkpoints.erase_after(point.version)
+            self.memory_checkpoints.memory.erase_if(lambda label: label.version > point.version)
         self.memory.enter(generation, point.step)
         self.records.enter(point.version, generation)
 
@@ -231,7 +231,7 @@ class Protected:
             state = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
             if stored is not None:
                 self._loaded = point.step, num_sections_in(state.metadata)
-            others = resumption.other_records(context, self.records, restoration.heirs)
+            others = resumption.other_records(context, self.records, restoration.origins)
             if point.may_lack_objects:
                 self.changes.note([f"{key} is new" for key in rank_state.find_new_fields(state)])
                 self.changes.note(restoration.changed_owners(state))
@@ -253,8 +253,6 @@ class Protected:
 
         # Check the result on all ranks, and only then copy it.
         self.replicas.plan_comparison(registry, restoration)
-        for extension in self.extensions.each:
-            extension.after_load(point)
         if is_initial:
             rank_state.rewind_buffers()  # DDP has made them equal, if it should
         else:

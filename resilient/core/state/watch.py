@@ -43,17 +43,6 @@ _FORM: tuple[Callable[[Tensor], Any], ...] = (
 )
 
 
-def forms_of(tensors: Sequence[Tensor]) -> tuple[tuple[Any, ...], ...]:
-    """Return all that says how the bytes at the addresses of these local tensors are read."""
-    sizes = map(torch.UntypedStorage.nbytes, map(Tensor.untyped_storage, tensors))
-    return tuple(sizes), *[tuple(map(read, tensors)) for read in _FORM]
-
-
-def shared_forms(forms: tuple[tuple[Any, ...], ...]) -> tuple[tuple[Any, ...], ...]:
-    """Return a result of `forms_of` in which equal values are one object, to keep it for long."""
-    return tuple(tuple(map({}.setdefault, column, column)) for column in forms)
-
-
 def addresses_of(tensors: Iterable[Tensor]) -> list[int]:
     """Return the address of each local tensor. Unlike `data_ptr`, this leaves the marks."""
     return list(map(Tensor.const_data_ptr, tensors))  # type: ignore[attr-defined]
@@ -190,7 +179,7 @@ class WriteWatch:
     of its memory for each tensor.
 
     Attributes:
-        on_devices: the bytes of all checksums of each device, on this device; see `place_of`.
+        on_devices: the bytes of all checksums of each device, on this device.
         plan: watches with the same plan have their checksums in the same places.
 
     Args:
@@ -214,11 +203,15 @@ class WriteWatch:
         with unobserved():
             parts, model = local_tensors(tensors.values()), like.plan if like else None
             addresses = addresses_of(parts)
-            key = model, tuple(tensors), forms_of(parts), bytes(map(mod, addresses, repeat(8)))
+            sizes = tuple(map(torch.UntypedStorage.nbytes, map(Tensor.untyped_storage, parts)))
+            forms = sizes, *[tuple(map(read, parts)) for read in _FORM]
+            key = model, tuple(tensors), forms, bytes(map(mod, addresses, repeat(8)))
             if (plan := _plans.get(key)) is None:
                 if len(_plans) >= _MAX_PLANS:
                     _plans.clear()
-                key = *key[:2], shared_forms(key[2]), key[3]
+                # The key is kept for long, so its equal values become one object.
+                forms = tuple(tuple(map({}.setdefault, column, column)) for column in forms)
+                key = *key[:2], forms, key[3]
                 plan = _plans[key] = _ReadingPlan(tensors, model)
             self.on_devices = plan.read(parts, addresses, min(num_threads, _MAX_THREADS), hashes)
         self.plan: _ReadingPlan = plan
@@ -228,13 +221,6 @@ class WriteWatch:
 
     def __contains__(self, name: str) -> bool:
         return name in self._places
-
-    def place_of(self, name: str, tensor: Tensor) -> tuple[int, int] | None:
-        """Return the start and the end of a checksum in `on_devices`, if a new watch would read
-        this tensor in the same way as this watch has read its namesake."""
-        local = local_of(tensor)
-        place, form = self._places.get(name), (local.dtype, local.shape, *_way_of(local))
-        return place[-2:] if place and place[:5] == (*form, local.device) else None
 
     def written(self, tensors: Mapping[str, Tensor], *, may_use_cores: bool = False) -> set[str]:
         """Return the names of those tensors that do not have the bits of their watched namesakes.

@@ -227,12 +227,13 @@ class RollBacks:
         """
         from resilient.core.state.disk.checkpoint_catalog import steps_in
 
-        memory = self._protected.memory_checkpoints
+        checkpoints = self._protected.memory_checkpoints
         try:
             on_disk = steps_in(self._directory) if self._options else []
         except CheckpointError as error:
             return str(error)
-        steps = self._usable(on_disk or (memory.steps() if memory else []))
+        labels = checkpoints.memory.labels() if checkpoints else []
+        steps = self._usable(on_disk or [label.step for label in labels])
         if any(step <= spike.target for step in steps):
             return ""
         return f"there is no usable checkpoint of step {spike.target} or before. {_KEEP_MORE}"

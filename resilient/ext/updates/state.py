@@ -44,5 +44,5 @@ def keep_for_update(protected: Protected) -> bool:
         context.progress()
         time.sleep(POLL_S)
     labels = live.labels_of(live.checkpoint.snapshot, "memory").values()
-    is_here = set(labels).issubset(checkpoints.labels())
+    is_here = set(labels).issubset(checkpoints.memory.labels())
     return not any(context.reduce([not is_here]))

@@ -13,7 +13,6 @@ import resilient
 from resilient.core.loop.final_weights import FinalWeights
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.protocol.resume_point import alone, newest_resume_point
-from resilient.core.state.training.sources import OwnPart
 from resilient.errors import Interrupted
 from tests.components.loop.test_steps import BEGINNING, DATA, Process, train_on
 from tests.components.ranks import run_ranks
@@ -29,7 +28,7 @@ def protect(job: resilient.Job, **more: object) -> tuple[nn.Module, torch.optim.
 
 def confirmed(process: Process) -> int | None:
     """Return the step that the tensors would be offered for, without leaving the generation."""
-    labels = OwnPart(process.context.protected.live).labels()
+    labels = process.context.protected.sources.own_labels()
     return labels[0].step if labels else None
 
 

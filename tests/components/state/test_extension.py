@@ -13,6 +13,7 @@ from resilient.core.state.protect import Protected
 from tests.components.state.writing import (
     checkpoint_step,
     persist,
+    steps_in_memory,
     with_disk,
 )
 
@@ -32,11 +33,11 @@ def train(protected: Protected, num_steps: int, point: ResumePoint = BEGINNING) 
 
 def test_the_order_of_the_hooks():
     calls, extension, protected = [], StateExtension(), Protected()
-    for name in "agree", "after_load", "restored":
+    for name in "agree", "restored":
         setattr(extension, name, lambda *_, name=name: calls.append(name))
     protected.extensions.add([extension])
     train(protected, 1)
-    assert calls == ["agree", "after_load", "restored"]
+    assert calls == ["agree", "restored"]
 
 
 class Reporting(StateExtension):
@@ -79,7 +80,7 @@ def test_a_refused_step_becomes_no_checkpoint(kind, newest):
     protected.extensions.add([kind()])
     train(protected, 5)
     checkpoints.finish()
-    assert max(checkpoints.steps()) == newest
+    assert max(steps_in_memory(checkpoints)) == newest
 
 
 class Counter(Replicated, StateExtension):

@@ -48,6 +48,7 @@ from tests.components.state.writing import (
     disk_of,
     persist,
     read_checkpoint,
+    steps_in_memory,
     with_disk,
 )
 from tests.support.forms import slow
@@ -1230,7 +1231,7 @@ def test_a_needed_step_gets_its_copy_although_its_slots_are_slow_to_get(monkeypa
     protected.confirm()
     protected.release()
     checkpoints.finish()
-    assert checkpoints.steps() == [1]
+    assert steps_in_memory(checkpoints) == [1]
 
 
 def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path):

@@ -127,3 +127,7 @@ def writer_of(
         theirs.shutdown(socket.SHUT_WR)
         while line := ours.recv(4096):
             note(line.decode())
+
+
+def steps_in_memory(checkpoints: MemoryCheckpoints) -> list[int]:
+    return [label.step for label in checkpoints.memory.labels()]

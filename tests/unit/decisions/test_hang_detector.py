@@ -58,7 +58,7 @@ class Bench:
         """Return the pulse with a new sight, unless the test has set one."""
         waited_s = (self.now_s - pulse.progress_s) * (pulse.worker in self.waiting)
         sight = d.Sight(self.now_s, waited_s, self.timeout_s, pulse.worker in self.debugged)
-        return pulse if pulse.sight.looked_s else replace(pulse, sight=sight)
+        return pulse if pulse.sight.sampled_s else replace(pulse, sight=sight)
 
     def stand_still(self, seconds: float) -> bool:
         """Let all workers wait for so long. Return whether this is reported."""

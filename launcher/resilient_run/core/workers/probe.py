@@ -23,7 +23,7 @@ def pulse(process: WorkerProcess) -> Pulse:
     """Return the progress of a worker, for the hang detector."""
     reading = process.page.read()
     sight, state = process.page.sight(), ""
-    if time.monotonic() - sight.looked_s > SILENT_S or process.page.waits_with_gil:
+    if time.monotonic() - sight.sampled_s > SILENT_S or process.page.waits_with_gil:
         state = diagnostics.process_state(process.pid)
     lacks_data = sight.waits_for_data and diagnostics.has_stopped_child(process.pid)
     return Pulse(

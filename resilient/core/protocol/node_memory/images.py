@@ -31,7 +31,7 @@ import os
 import struct
 import time
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
@@ -240,6 +240,16 @@ class NodeMemory(RegionFiles):
     def checkpoints(self) -> list[Image]:
         """Return the complete checkpoints, newest first."""
         return self.images(self.ledger.slots())
+
+    def labels(self) -> list[StateCopy]:
+        """Return the labels of the `checkpoints`."""
+        return [checkpoint.label for checkpoint in self.checkpoints()]
+
+    def erase_if(self, is_useless: Callable[[StateCopy], bool]) -> None:
+        """Erase the checkpoints with such labels, so that their slots are used first."""
+        for checkpoint in self.checkpoints():
+            if is_useless(checkpoint.label):
+                self.erase(checkpoint.slot)
 
     def kind_in(self, slot: int) -> int | None:
         """Return the kind of the image in a slot, or None. This is much faster than `images`."""

@@ -8,7 +8,8 @@ such a copy, which the writer process then writes to disk.
 
 `MemoryCheckpoints` joins these parts: the `MemorySchedule` decides when, the `CopySlots` have the
 memory, the `SlotWriter` begins the copies, and the `Copier` has those in progress. The
-`BudgetWatch` takes slots away, so the methods that use them hold its lock.
+`BudgetWatch` takes slots away, so the methods that use them hold its lock. A restore reads the
+checkpoints through training/sources.py.
 """
 
 import math
@@ -17,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Concatenate
 
-from resilient.core.protocol.model import ResumePoint, StateCopy, Version
+from resilient.core.protocol.model import ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.budget import Turn
 from resilient.core.protocol.node_memory.images import (
     SLOTS_PER_SHARD,
@@ -47,12 +48,11 @@ from resilient.core.state.copies.schedule import (
     MemorySchedule,
     Readiness,
 )
-from resilient.core.state.copies.slot_writer import SlotWriter, read_slot
+from resilient.core.state.copies.slot_writer import SlotWriter
 from resilient.core.state.copies.slots import CopySlots
 from resilient.core.state.extension import CopyCheck
 from resilient.core.state.parts import Part
 from resilient.core.state.watch import WriteWatch
-from resilient.errors import CheckpointMissing
 
 _POLL_S = 0.005
 
@@ -164,7 +164,7 @@ class MemoryCheckpoints:
             needed: the resume point, if it was read from a checkpoint, which must then stay.
             sharding_id: that of this generation.
         """
-        own = encode_labels(self.labels() if self._role.leads else ())
+        own = encode_labels(self.memory.labels() if self._role.leads else ())
         redundancy = redundancy_of(self._racks, gather(own))
 
         def safety(label: StateCopy) -> tuple[int, ...]:
@@ -448,43 +448,3 @@ class MemoryCheckpoints:
         self.discard()
         self._writer.forget_shares()
         self.end_watch()
-
-    def erase_after(self, version: Version) -> None:
-        """Erase the checkpoints after this version, so that their slots are reused first."""
-        for checkpoint in self.memory.checkpoints():
-            if checkpoint.label.version > version:
-                self.memory.erase(checkpoint.slot)
-
-    def erase_sharding(self, sharding_id: int) -> None:
-        """Remove the checkpoints whose shards have turned out to differ between their holders."""
-        self.stop()
-        for checkpoint in self.memory.checkpoints():
-            if checkpoint.label.sharding_id == sharding_id:
-                self.memory.erase(checkpoint.slot)
-
-    # ------------------------------------------------------------ reading
-
-    def newest_unsharded(self) -> Image | None:
-        """Return the newest checkpoint of a state without shards, when this rank's copy has ended.
-
-        Call this only while this rank does not train.
-        """
-        self.copier.join()
-        found = (image for image in self.memory.checkpoints() if image.label.num_shards == 1)
-        return next((image for image in found if not image.label.sharding_id), None)
-
-    def steps(self) -> list[int]:
-        """Return the steps of the complete checkpoints."""
-        return [checkpoint.step for checkpoint in self.memory.checkpoints()]
-
-    def labels(self) -> list[StateCopy]:
-        """Return the labels of the complete checkpoints, newest first."""
-        return [checkpoint.label for checkpoint in self.memory.checkpoints()]
-
-    def open(self, label: StateCopy) -> Part:
-        """Return the checkpoint with this label; see `read_slot`."""
-        for image in self.memory.checkpoints():
-            if image.label == label:
-                return read_slot(self.memory, image.slot, image.num_bytes).part
-        text = f"the memory of this node has lost shard {label.shard} of step {label.step}"
-        raise CheckpointMissing(text, step=label.step)

@@ -51,7 +51,7 @@ from resilient.core.state.moving.routes import (
 from resilient.core.state.moving.transfer import Link, Memory, copy_parts, new_memory
 from resilient.core.state.objects.optimizers import OTHER_ORDER
 from resilient.core.state.objects.registry import ProtectedObjects
-from resilient.core.state.owners import Owners, heirs_of, object_of, only, without
+from resilient.core.state.owners import Owners, object_of, only, origins_of, without
 from resilient.core.state.parts import Hashes, Part, as_part
 from resilient.core.state.small_state.rank_state import RankState
 from resilient.core.state.small_state.record import (
@@ -301,9 +301,9 @@ class Restoration:
         return self._old.world_size
 
     @property
-    def heirs(self) -> dict[int, int]:
-        """The result of `heirs_of`, after `load`. It applies only on another number of ranks."""
-        return heirs_of(self._old.owners, self._place.owners)
+    def origins(self) -> dict[int, int]:
+        """The result of `origins_of`, after `load`. It applies only on another number of ranks."""
+        return origins_of(self._old.owners, self._place.owners)
 
     def shards_to_read(self, num_shards: int) -> set[int]:
         """Return the shards of a checkpoint on disk that this rank must read. Not a collective.
@@ -532,12 +532,12 @@ class Restoration:
         for holder, data in enumerate(gather(encode(list(large)), self._group)):
             for old in decode(data):
                 having.setdefault(old, []).append(holder)
-        heirs = self.heirs
+        origins = self.origins
         for old, ranks in sorted(having.items()):
-            if lacking := sorted({heir for heir in heirs if heirs[heir] == old}.difference(ranks)):
+            if lacking := sorted({new for new in origins if origins[new] == old}.difference(ranks)):
                 large |= copy_parts(large, {old: Route(ranks[:1], lacking)}, self._link)
         self._link.confirm()
-        mine = large.get(heirs.get(rank, -1))
+        mine = large.get(origins.get(rank, -1))
         return part if mine is None else part.together_with(mine)
 
     def _get_whole(
@@ -581,15 +581,15 @@ class Restoration:
             ]
             of_groups = inherit(of_groups, old.main.num_shards, {})
             return [[of_groups[group] for group in self.shard_map.shards[0]]]
-        heirs = self.heirs if old.world_size != self._size else {rank: rank for rank in ranks}
-        found = [inherit(had, old.main.num_shards, heirs)]
+        origins = self.origins if old.world_size != self._size else {rank: rank for rank in ranks}
+        found = [inherit(had, old.main.num_shards, origins)]
         if old.owned_names:
             owners = {name: old.owners[name] for name in old.owned_names}
             _, shards = holders.whole(old.mesh, old.world_size, owners).shards
             for name, having in owners.items():
                 # After a shrink, one rank may own the objects of several former ranks.
                 sources = dict.fromkeys(self._place.owners.get(name, ()), having[0])
-                sources |= {rank: heir for rank, heir in heirs.items() if heir in having}
+                sources |= {rank: one for rank, one in origins.items() if one in having}
                 found.append([shards[sources[rank]] if rank in sources else -1 for rank in ranks])
         return found
 
@@ -674,7 +674,7 @@ class Restoration:
         """Restore the small state of this rank.
 
         A rank continues with the newest record that was made for its place on this mesh, whoever
-        has it. On another mesh, it continues with its own record, except for the `heirs`. The ranks
+        has it. On another mesh, it continues with its own record, except for `origins`. The ranks
         with the same samples and the same stage then get the random number generators of the first
         of them, because they must draw the same numbers for the values that they compute together.
 
@@ -703,8 +703,8 @@ class Restoration:
         state.restore(snapshot, data, generators_of, self._old.owned_names, is_shard=is_shard)
 
     def _inherited(self, records: Iterable[bytes]) -> dict[int, bytes]:
-        """Return the newest record from another mesh for each old rank that has an heir."""
-        wanted, mesh = set(self.heirs.values()), self._place.mesh
+        """Return the newest record from another mesh for each old rank that has a successor."""
+        wanted, mesh = set(self.origins.values()), self._place.mesh
         found = sorted(
             ((outline_of(data), data) for data in records), key=lambda pair: pair[0].version
         )
@@ -719,9 +719,9 @@ class Restoration:
 
         Two ranks must not continue with the same random numbers.
         """
-        heirs, inherited = self.heirs, self._inherited(records)
-        if data := inherited.get(old := heirs.get(self._rank, -1)):
-            is_first = self._rank == min(rank for rank in heirs if heirs[rank] == old)
+        origins, inherited = self.origins, self._inherited(records)
+        if data := inherited.get(old := origins.get(self._rank, -1)):
+            is_first = self._rank == min(rank for rank in origins if origins[rank] == old)
             return data if is_first else without_generators(data)
         if not own or outline_of(own).layout == self._place.mesh:
             return None
@@ -730,7 +730,7 @@ class Restoration:
     def _exchange_records(
         self, by_rank: dict[int, bytes], inherited: dict[int, bytes]
     ) -> list[bytes]:
-        """Send the records that are newer than those of their ranks, and those that have heirs.
+        """Send the records that are newer than those of their ranks, and those of the `origins`.
         Return those of all senders.
 
         Usually only the node after a lost one sends anything.

@@ -13,7 +13,7 @@ from resilient.core.protocol.resume_point import Choice, copies_of
 from resilient.core.state.moving.reshard_plan import FEW
 
 
-def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> list[int]:
+def inherit(had: Sequence[int], num_shards: int, origins: Mapping[int, int]) -> list[int]:
     """Return the old shard with which each rank continues, if no tensor is cut.
 
     On as many ranks as shards, each rank gets the shard with its number. Otherwise a process keeps
@@ -21,13 +21,13 @@ def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> li
 
     Args:
         had: the shard that each process had, or -1.
-        heirs: the ranks that need a certain shard in any case; see owners.py.
+        origins: the ranks that need a certain shard in any case; see owners.py.
     """
     if len(had) == num_shards:
         return list(range(num_shards))
-    heirs = {rank: shard for rank, shard in heirs.items() if shard < num_shards}
-    taken = set(heirs.values())
-    had = [heirs.get(rank, -1 if shard in taken else shard) for rank, shard in enumerate(had)]
+    origins = {rank: shard for rank, shard in origins.items() if shard < num_shards}
+    taken = set(origins.values())
+    had = [origins.get(rank, -1 if shard in taken else shard) for rank, shard in enumerate(had)]
     free = iter(sorted(set(range(num_shards)).difference(had)))
     return [
         shard if shard >= 0 else next(free, rank % num_shards) for rank, shard in enumerate(had)

@@ -191,8 +191,6 @@ class DiskSaver:
             num_sections=live.num_sections,
             start_id=self.start_id,
         )
-        for extension in self._extensions.each:
-            extension.checkpoint_begins()
         requests = [request._replace(shard=shard) for shard in self._shards]
         copied = () if waits else self._memory.begin({one.shard: encode(one) for one in requests})
         self._uncopied = [request for request in requests if request.shard not in copied]

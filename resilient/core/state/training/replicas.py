@@ -310,7 +310,8 @@ class Replicas:
         assert live.checkpoint is not None
         step, old = live.step, live.placement
         if (checkpoints := context.memory_checkpoints) and context.may_publish(step):
-            checkpoints.erase_sharding(old.sharding_id)  # or all ranks would get the state of one
+            checkpoints.stop()  # these checkpoints would give all ranks the state of one
+            checkpoints.memory.erase_if(lambda label: label.sharding_id == old.sharding_id)
         place = msgspec.structs.replace(old, was_resized=was_resized, divided_step=step)
         live.placements = shard_map.placements(place, context.rank)
         live.show_shards()

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from resilient.core import on_demand
-from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.ranks import describe, from_spans
 from resilient.core.state.manifest import Placement
 from resilient.core.state.objects.paths import is_within
@@ -24,7 +24,7 @@ from resilient.core.state.small_state.record_log import RecordLog
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.core.state.training.changes import ScriptChanges
 from resilient.core.state.training.context import RankContext
-from resilient.core.state.training.sources import LoadedParts, copies_in
+from resilient.core.state.training.sources import Copies, copies_in
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
 
 if TYPE_CHECKING:
@@ -34,9 +34,6 @@ else:
     checkpoint_catalog = on_demand.module("resilient.core.state.disk.checkpoint_catalog")
     checkpoint_reader = on_demand.module("resilient.core.state.disk.checkpoint_reader")
     format_5 = on_demand.module("resilient.core.state.moving.format_5")
-
-
-Copies = dict[StateCopy, Callable[[], Part]]
 
 
 def stored_placement(context: RankContext) -> Placement | None:
@@ -67,7 +64,7 @@ def read_shards(context: RankContext, shards: Iterable[int]) -> Copies:
     """Read these shards of the resume point from disk."""
     directory, step = context.checkpoint_directory, context.resume_point.step
     parts = [checkpoint_reader.load(directory, step, shard, context.progress) for shard in shards]
-    return copies_in(LoadedParts("disk", parts))
+    return copies_in(parts, "disk")
 
 
 def fitted(copies: Copies, registry: ProtectedObjects, changes: ScriptChanges) -> Copies:
@@ -103,15 +100,15 @@ def own_record(context: RankContext, records: RecordLog) -> bytes | None:
 
 
 def other_records(
-    context: RankContext, records: RecordLog, heirs: Mapping[int, int]
+    context: RankContext, records: RecordLog, origins: Mapping[int, int]
 ) -> list[bytes]:
     """Return the further records of the resume point, which this rank or another one may need."""
     point, rank = context.resume_point, context.rank
     if point.kind is ResumeKind.MEMORY:
         return [data for data in records.offer(point.step) if _is_in(point, data)]
-    if heirs.get(rank, rank) == rank:
+    if origins.get(rank, rank) == rank:
         return []
-    data = checkpoint_reader.load_record(context.checkpoint_directory, point.step, heirs[rank])
+    data = checkpoint_reader.load_record(context.checkpoint_directory, point.step, origins[rank])
     return [data] if data else []
 
 

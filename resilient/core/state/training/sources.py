@@ -1,9 +1,8 @@
 """The places from which this process can take a part of the state.
 
-Each place is a `StateSource`, which lists the labels of its copies, and opens one of them. No
-source decides which copy is used; protocol/resume_point.py does. So a new place needs such a class,
-and a name with a distance in DISTANCES. The source for the memory of the node, which also has the
-copies from the previous node, is `MemoryCheckpoints`.
+These are its own tensors, the parts that other processes have lent to it, and the memory of the
+node, which also has the copies from the previous node. protocol/resume_point.py decides which copy
+is used.
 """
 
 from collections.abc import Callable, Iterable
@@ -13,7 +12,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import ResumePoint, SourceName, StateCopy
-from resilient.core.state.extension import StateSource
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.copies.slot_writer import read_slot
 from resilient.core.state.moving.restore import Holdings
 from resilient.core.state.parts import Part
 from resilient.core.state.small_state.record import num_sections_in
@@ -21,40 +21,27 @@ from resilient.core.state.training.context import RankContext
 from resilient.core.state.training.live import LiveState
 from resilient.errors import CheckpointMissing
 
-
-class OwnPart:
-    """The tensors with which this process trains, while they have the newest checkpoint."""
-
-    def __init__(self, live: LiveState) -> None:
-        self._live = live
-
-    def labels(self) -> list[StateCopy]:
-        state = self._live.checkpoint
-        if state is None or state.is_dirty or not state.is_confirmed:
-            return []
-        return list(self._live.labels_of(state.snapshot, "live").values())
-
-    def open(self, label: StateCopy) -> Part:
-        state = self._live.checkpoint
-        assert state is not None
-        part = self._live.part_of(state.snapshot, label.shard)
-        return part._replace(hashes=state.watch.hashes(part.tensors))
+Copies = dict[StateCopy, Callable[[], Part]]
+"""A function that opens each copy. It copies no tensor."""
 
 
-class LoadedParts:
-    """Parts that this process has borrowed from another one, or has read from the disk."""
+def copies_in(parts: Iterable[Part], source: SourceName) -> Copies:
+    """Return the copies for parts that this process has borrowed, or has read from the disk."""
+    copies: Copies = {}
+    for part in parts:
+        manifest, num_sections = part.manifest, num_sections_in(part.metadata)
+        label = manifest.placement.state_copy(manifest.step, source, num_sections)
+        copies[label] = partial(lambda part: part, part)
+    return copies
 
-    def __init__(self, name: SourceName, parts: Iterable[Part]) -> None:
-        self._parts: dict[StateCopy, Part] = {}
-        for part in parts:
-            manifest, num_sections = part.manifest, num_sections_in(part.metadata)
-            self._parts[manifest.placement.state_copy(manifest.step, name, num_sections)] = part
 
-    def labels(self) -> list[StateCopy]:
-        return list(self._parts)
-
-    def open(self, label: StateCopy) -> Part:
-        return self._parts[label]
+def open_checkpoint(memory: NodeMemory, label: StateCopy) -> Part:
+    """Return the memory checkpoint with this label; see `read_slot`."""
+    for image in memory.checkpoints():
+        if image.label == label:
+            return read_slot(memory, image.slot, image.num_bytes).part
+    text = f"the memory of this node has lost shard {label.shard} of step {label.step}"
+    raise CheckpointMissing(text, step=label.step)
 
 
 class Sources:
@@ -68,36 +55,51 @@ class Sources:
     def __init__(self, context: RankContext, live: LiveState) -> None:
         self._context = context
         self._live = live
-        self._own = OwnPart(live)
         self.borrowed: list[Part] = []
 
-    def _copies(self) -> dict[StateCopy, Callable[[], Part]]:
+    def own_labels(self) -> list[StateCopy]:
+        """Return the labels of the tensors of this process, while they have the newest checkpoint.
+        Only `LiveState.verify` shows a write by the script."""
+        state = self._live.checkpoint
+        if state is None or state.is_dirty or not state.is_confirmed:
+            return []
+        return list(self._live.labels_of(state.snapshot, "live").values())
+
+    def _open_own(self, label: StateCopy) -> Part:
+        state = self._live.checkpoint
+        assert state is not None
+        part = self._live.part_of(state.snapshot, label.shard)
+        return part._replace(hashes=state.watch.hashes(part.tensors))
+
+    def _copies(self) -> Copies:
         """Return the copies in all places except the disk, nearest first."""
         self._live.verify()
-        sources: list[StateSource] = [self._own, LoadedParts("copy", self.borrowed)]
-        if self._context.memory_checkpoints is not None:
-            sources.append(self._context.memory_checkpoints)
-        return copies_in(*sources)
+        copies: Copies = {label: partial(self._open_own, label) for label in self.own_labels()}
+        copies |= copies_in(self.borrowed, "copy")
+        if (checkpoints := self._context.memory_checkpoints) is not None:
+            memory = checkpoints.memory
+            copies |= {label: partial(open_checkpoint, memory, label) for label in memory.labels()}
+        return copies
 
     def describe(self) -> tuple[tuple[StateCopy, ...], list[int]]:
         """Return the copies for the leader, and the steps in the memory of the node to which the
-        job may return."""
+        job may return. Call this only while this rank does not train."""
         self._live.verify()
-        found = [*self._own.labels(), *LoadedParts("copy", self.borrowed).labels()]
+        found = (*self.own_labels(), *copies_in(self.borrowed, "copy"))
         checkpoints, placement = self._context.memory_checkpoints, self._live.placement
-        in_memory: list[int] = []
-        if checkpoints is not None and (not found or placement.num_shards > 1):
-            # The leader knows the shards in the memory of each node, and chooses their readers.
-            if not placement.sharding_id and (newest := checkpoints.newest_unsharded()):
-                found.append(newest.label)
-            in_memory = checkpoints.steps()
-        return tuple(found), in_memory
+        if checkpoints is None or (found and placement.num_shards == 1):
+            return found, []
+        # The leader knows the shards in the memory of each node, and chooses their readers.
+        if not placement.sharding_id:
+            checkpoints.copier.join()
+        labels = checkpoints.memory.labels()
+        whole = [label for label in labels if label.num_shards == 1 and not label.sharding_id]
+        newest = [] if placement.sharding_id else whole[:1]
+        return (*found, *newest), [label.step for label in labels]
 
     def finds_damage(self) -> bool:
         """Return whether the own part has changed since it was verified last."""
-        before = self._own.labels()
-        self._live.verify()
-        return self._own.labels() != before
+        return bool(self.own_labels()) and not self._live.verify()
 
     def holdings(self, resume_point: ResumePoint) -> Holdings:
         """Return the parts of the resume point that this rank can give from memory."""
@@ -113,7 +115,7 @@ class Sources:
     def parts(self) -> list[Part]:
         """Return the borrowed parts and then the own ones, which would end with this process."""
         self._live.verify()
-        return [*self.borrowed, *map(self._own.open, self._own.labels())]
+        return [*self.borrowed, *map(self._open_own, self.own_labels())]
 
     def parts_of(self, resume_point: ResumePoint) -> list[Part]:
         """Return one part for each shard of the resume point that this process can read."""
@@ -148,8 +150,3 @@ class Sources:
     def _give_up_own(self) -> None:
         """Forget the own part, because the restore may overwrite its tensors."""
         self._live.checkpoint = None
-
-
-def copies_in(*sources: StateSource) -> dict[StateCopy, Callable[[], Part]]:
-    """Return for each copy in these sources a function that opens it."""
-    return {label: partial(source.open, label) for source in sources for label in source.labels()}

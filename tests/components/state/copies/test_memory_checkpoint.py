@@ -26,9 +26,10 @@ from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.roles import role_of
 from resilient.core.state.copies.schedule import AUTOMATIC, Readiness
 from resilient.core.state.encoding import encode
+from resilient.core.state.training.sources import open_checkpoint
 from resilient.core.state.watch import WriteWatch
 from resilient_run.core.helpers import peer_checkpoint
-from tests.components.state.writing import part_of, used_mib
+from tests.components.state.writing import part_of, steps_in_memory, used_mib
 from tests.support.waiting import wait_until
 
 ALONE = (0, [(0, [0])])
@@ -49,7 +50,7 @@ def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
     checkpoints.copier.join()
-    snapshot = checkpoints.open(StateCopy(step, "memory")).snapshot()
+    snapshot = open_checkpoint(checkpoints.memory, StateCopy(step, "memory")).snapshot()
     assert snapshot.step == step
     return snapshot.parameters
 
@@ -108,10 +109,10 @@ def test_an_unconfirmed_copy_is_no_checkpoint_and_spares_the_newest():
         checkpoints.discard()
         label = StateCopy(3, "memory", num_sections=number)
         assert checkpoints.begin(label, part_of(3, state_of(number)), b"a request")
-        assert not checkpoints.has_submitted_slot() and checkpoints.steps() == [2]
+        assert not checkpoints.has_submitted_slot() and steps_in_memory(checkpoints) == [2]
     checkpoints.confirm()
-    assert checkpoints.steps() == [3, 2] and memory.submitted()
-    assert (checkpoints.open(label).tensors["a"] == 2).all()
+    assert steps_in_memory(checkpoints) == [3, 2] and memory.submitted()
+    assert (open_checkpoint(checkpoints.memory, label).tensors["a"] == 2).all()
 
 
 def test_the_end_of_a_generation_drops_an_unconfirmed_copy():
@@ -119,7 +120,7 @@ def test_the_end_of_a_generation_drops_an_unconfirmed_copy():
     checkpoints.begin(StateCopy(2, "memory"), part_of(2, state_of(2)))
     checkpoints.stop()
     checkpoints.confirm()
-    assert not checkpoints.steps()
+    assert not steps_in_memory(checkpoints)
 
 
 def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
@@ -130,7 +131,7 @@ def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     assert checkpoints.has_submitted_slot() and (copied(checkpoints, 10)["a"] == 10).all()
     memory.release(*memory.submitted())
     assert begin(checkpoints, 13) and not checkpoints.has_submitted_slot()
-    assert checkpoints.steps() == [13, 11]
+    assert steps_in_memory(checkpoints) == [13, 11]
 
 
 def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off():
@@ -141,7 +142,7 @@ def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off
         assert begin(checkpoints, step, request=b"a request")
         checkpoints.copier.join()
         memory.release(*memory.submitted())
-    assert checkpoints.steps() == [16] and memory.ledger.taken_bytes(1) == 0
+    assert steps_in_memory(checkpoints) == [16] and memory.ledger.taken_bytes(1) == 0
 
 
 def test_a_state_on_the_cpu_may_change_at_once():
@@ -151,7 +152,7 @@ def test_a_state_on_the_cpu_may_change_at_once():
     state["a"].zero_()
     assert set(threading.enumerate()) <= threads
     checkpoints.confirm()
-    assert checkpoints.steps() == [1] and (copied(checkpoints, 1)["a"] == 1).all()
+    assert steps_in_memory(checkpoints) == [1] and (copied(checkpoints, 1)["a"] == 1).all()
 
 
 def test_a_state_that_has_grown_gets_larger_slots():
@@ -253,7 +254,7 @@ def test_checkpoints_go_on_while_an_older_one_is_written_to_disk():
             checkpoints.is_due(step) and agree([checkpoints], step)
         )
         assert begin(checkpoints, step)
-    assert checkpoints.steps() == [4, 3, 1] and checkpoints.has_submitted_slot()
+    assert steps_in_memory(checkpoints) == [4, 3, 1] and checkpoints.has_submitted_slot()
 
 
 class OnDevice(torch.Tensor):
@@ -286,10 +287,16 @@ def test_a_torn_copy_of_a_device_is_no_checkpoint(monkeypatch, capsys, is_torn):
     part = part._replace(tensors={k: its.as_subclass(OnDevice) for k, its in part.tensors.items()})
     assert checkpoints.begin(StateCopy(1, "memory"), part, b"a request", watch=watch)
     checkpoints.confirm()
-    assert not checkpoints.steps() and not agree(ranks, 2), "no copy begins before this one ends"
+    assert not steps_in_memory(checkpoints) and not agree(ranks, 2), (
+        "no copy begins before this one ends"
+    )
     may_end.set()
     checkpoints.stop()
-    assert checkpoints.steps() == [1] * checkpoints.has_submitted_slot() == [1] * (not is_torn)
+    assert (
+        steps_in_memory(checkpoints)
+        == [1] * checkpoints.has_submitted_slot()
+        == [1] * (not is_torn)
+    )
     assert ("changed a between" in capsys.readouterr().out) == is_torn
     agree(ranks, 3)
     assert other.must_wait == is_torn
@@ -333,7 +340,7 @@ class Replicas:
 def test_each_replica_copies_a_share(order):
     replicas = Replicas()
     replicas.checkpoint(3, order, b"a request")
-    assert replicas.first.steps() == [3, 2] and replicas.first.has_submitted_slot()
+    assert steps_in_memory(replicas.first) == [3, 2] and replicas.first.has_submitted_slot()
     assert replicas.values(3) == [30, 31, 32] and replicas.values(2) == [20, 21, 22]
 
 
@@ -341,11 +348,11 @@ def test_each_replica_copies_a_share(order):
 def test_a_copy_that_lacks_a_share_is_neither_a_checkpoint_nor_written_to_disk(living):
     replicas = Replicas()
     replicas.checkpoint(3, living, b"a request")
-    assert replicas.first.steps() == [2] and not replicas.memory.submitted()
+    assert steps_in_memory(replicas.first) == [2] and not replicas.memory.submitted()
     assert replicas.values(2) == [20, 21, 22]
     agree(replicas.ranks, 3)
     replicas.checkpoint(4)
-    assert replicas.first.steps() == [4, 2] and not replicas.memory.submitted()
+    assert steps_in_memory(replicas.first) == [4, 2] and not replicas.memory.submitted()
 
 
 def test_shares_are_taken_again_after_a_section():
@@ -355,7 +362,7 @@ def test_shares_are_taken_again_after_a_section():
         for number, rank in enumerate(replicas.ranks):
             rank.discard()
             replicas.begin(3, number, c=torch.full((1000,), value))
-        assert replicas.first.steps() == [2]
+        assert steps_in_memory(replicas.first) == [2]
     replicas.first.confirm()
     assert replicas.values(3) == [30, 31, 2]
 
@@ -366,7 +373,7 @@ def test_the_first_replica_copies_alone_if_the_others_have_other_tensors(capsys)
     for number, rank in enumerate(replicas.ranks):
         replicas.begin(3, number, b"a request", **{"de"[number > 0]: torch.ones(16)})
         rank.confirm()
-    assert replicas.first.steps() == [2]
+    assert steps_in_memory(replicas.first) == [2]
     agree(replicas.ranks, 3)
     replicas.checkpoint(4)
     assert replicas.values(4) == [40] * 3
@@ -379,7 +386,7 @@ def test_a_copy_that_has_begun_for_the_disk_is_also_the_memory_checkpoint():
     replicas.checkpoint(3, (1, 2))
     replicas.first.confirm()
     assert replicas.values(3) == [30] * 3 and replicas.first.has_submitted_slot()
-    assert replicas.first.steps() == [3, 2]
+    assert steps_in_memory(replicas.first) == [3, 2]
 
 
 def test_a_replica_that_begins_late_does_not_fail_the_checkpoint():
@@ -501,7 +508,7 @@ def test_local_checkpoints_do_not_wait_for_a_transfer_if_memory_allows():
     assert not ring.step(4) and ring.ranks[0].is_due(4), "this agreement finds further slots"
     for step in 4, 6, 8:
         assert ring.step(step) and ring.safe_step() == 0
-        assert all({step, step - 2} <= set(rank.steps()) for rank in ring.ranks)
+        assert all({step, step - 2} <= set(steps_in_memory(rank)) for rank in ring.ranks)
     assert [image.step for image in ring.memories[1].unsent()] == [2]
     ring.send(1)
     assert ring.step(10) and ring.safe_step() == 2
@@ -704,7 +711,7 @@ def test_under_pressure_the_shards_of_the_previous_node_go_first_and_then_the_ow
     for memory in ring.memories:
         assert used_mib(memory) == 2 * PAIR_MIB
         assert not any(is_received(its.slot) for its in memory.checkpoints())
-    assert ring.ranks[0].steps()[:2] == [newest] * 2
+    assert steps_in_memory(ring.ranks[0])[:2] == [newest] * 2
 
     budget.mib = PAIR_MIB
     train(ring, range(13, 14))
@@ -718,7 +725,7 @@ def test_checkpoints_continue_if_the_next_node_has_no_memory(budget):
         memory.ledger.note_training()
     budget.mib = PAIR_MIB
     assert set(ring.send(0, 1)) == {"that node has too little free memory"}
-    assert ring.step(2) and ring.ranks[0].steps() == [2, 0]
+    assert ring.step(2) and steps_in_memory(ring.ranks[0]) == [2, 0]
 
 
 def test_a_slot_that_is_freed_during_its_transfer_becomes_no_checkpoint(budget):
@@ -799,7 +806,7 @@ def test_a_slot_stays_until_it_is_on_disk(budget):
     memory.release(*memory.submitted())
     checkpoints.keep_budget(12)
     checkpoints.end_watch()
-    assert used_mib(memory) == 0 and not checkpoints.steps()
+    assert used_mib(memory) == 0 and not steps_in_memory(checkpoints)
 
 
 @pytest.mark.parametrize("trains", [True, False])
@@ -816,7 +823,7 @@ def test_slots_are_given_up_between_two_commits_but_not_in_a_recovery(budget, mo
     memory.ledger.refused()  # the agent has measured an evaluation
     if trains:
         wait_until(lambda: used_mib(memory) == 0, "the slots are free")
-        assert not checkpoints.steps() and not checkpoints.can_write
+        assert not steps_in_memory(checkpoints) and not checkpoints.can_write
         checkpoints.stop()
     else:
         assert (copied(checkpoints, 10)["a"] == 10).all()

@@ -17,7 +17,7 @@ from resilient.ext.nan import finite
 from resilient.ext.nan.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
 from resilient.ext.nan.messages import NanSettings, Poison
 from resilient.ext.nan.poison import PoisonCheck
-from tests.components.state.writing import checkpoint_step, persist
+from tests.components.state.writing import checkpoint_step, persist, steps_in_memory
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_only_copies_are_scanned_and_poison_never_displaces_the_newest(monkeypat
         job.train(25)
         assert scans == [1, 10, 20] and job.state.context.refused_copy is None
         job.train(30, name, gradient)
-        assert checkpoints.steps() == [20]
+        assert steps_in_memory(checkpoints) == [20]
         assert job.state.context.refused_copy == Poison(30, f"model.{name}")
 
 

@@ -67,7 +67,7 @@ def evaluate_together(job, model):
         time.sleep(0.1 * (job.rank == 0))
         dist.all_reduce(one)
         seen.append((one.item(), sight())[1])
-    num_new = len({its.looked_s for its in seen if not its.waited_s})
+    num_new = len({its.sampled_s for its in seen if not its.waited_s})
     time.sleep(1.5)  # this is one call, but no wait
     print(f"rank {job.rank} moves: {num_new > 3 and not sight().waited_s}\n", end="", flush=True)
 

@@ -439,7 +439,7 @@ class Detector:
             return None
         if self.limits.hang_timeout_s:
             return _Case(pulse, stall_s, self.limits.hang_timeout_s, False)
-        is_seen = now_s - pulse.sight.looked_s < STALE_S
+        is_seen = now_s - pulse.sight.sampled_s < STALE_S
         waited_s = stall_s if pulse.is_stopped else min(stall_s, pulse.sight.waited_s) * is_seen
         return _Case(pulse, stall_s, inf, False, waited_s=waited_s, learned_s=self.step_timeout_s)
 
@@ -454,7 +454,7 @@ class Detector:
             start_s = START_S if pulse.activity is Activity.JOINING else self._longest_start_s
             timeout_s = max(allowed_s, FLOOR_S) + start_s
         timeout_s = max(timeout_s, pulse.section_timeout_s)
-        unseen_s = min(stall_s, now_s - sight.looked_s) if sight.looked_s else 0.0
+        unseen_s = min(stall_s, now_s - sight.sampled_s) if sight.sampled_s else 0.0
         waited_s = min(stall_s, sight.waited_s) if unseen_s < STALE_S else 0.0
         # A wait that holds the GIL cannot be seen, and must not last for ever. Neither must the
         # code of the runtime, which may block on the checkpoint directory.
