@@ -55,6 +55,7 @@ class Listener(Protocol):
         """Return another file that is to be read instead, or None."""
 
     def write(self, path: str, *, is_exclusive: bool = False, is_link: bool = False) -> None: ...
+    def touch(self, path: str) -> None: ...
     def make_directory(self, path: str) -> None: ...
     def delete(self, path: str, *, is_directory: bool) -> None: ...
     def empty_directory(self, path: str) -> None: ...
@@ -67,7 +68,7 @@ listener: Listener | None = None
 
 _EVENTS = frozenset(
     {"open", "os.link", "os.symlink", "os.mkdir", "os.rename", "shutil.move"}
-    | {"os.remove", "os.rmdir", "shutil.rmtree", "os.kill"}
+    | {"os.remove", "os.rmdir", "shutil.rmtree", "os.utime", "os.kill"}
 )
 _SYSTEM_DIRECTORIES = "/dev/", "/proc/", "/sys/"
 _CACHES = "/__pycache__", "/.cache/"
@@ -141,6 +142,8 @@ def _report(to: Listener, event: str, args: tuple[Any, ...]) -> None:
                 notify(to.write, file, is_exclusive=bool(flags & os.O_EXCL))
         case "os.link" | "os.symlink", (_, link, *_, -1):
             notify(to.write, link, is_exclusive=True, is_link=True)
+        case "os.utime", (path, *_, -1):
+            notify(to.touch, path)
         case "os.mkdir", (path, _, -1):
             notify(to.make_directory, path)
         case "os.remove" | "os.rmdir", (path, -1):

@@ -419,6 +419,12 @@ class FileTracker:
         if os.path.isfile(path) or not os.path.exists(path):
             self._note(path, Kind.LINKED if is_link else Kind.WRITTEN)
 
+    def touch(self, path: str) -> None:
+        """`Path.touch` only sets the time of a file that an abandoned step has created."""
+        change = self._abandoned_change(path)
+        if change is not None and change.abandoned != MISSING and self._is_new(change):
+            self.write(path)
+
     def make_directory(self, path: str) -> None:
         if not os.path.lexists(path) and self._origin() is Origin.SCRIPT:
             self._note(path, Kind.MADE_DIRECTORY)

@@ -502,6 +502,13 @@ def test_a_file_of_a_later_step_seems_to_be_missing(rank):
     assert isinstance(raised.value, ConfigError) and os.listdir() == ["best.pt"]
 
 
+def test_a_mark_that_a_repeated_step_has_set_again_is_missing_after_a_further_fault(rank):
+    for _ in range(3):
+        assert not os.path.exists("done")
+        rank.run(range(7, 8), lambda _: Path("done").touch())
+        rank.begin(5)
+
+
 @pytest.mark.parametrize(
     "create", [lambda path: os.mkdir(path), os.makedirs, lambda path: Path(path).mkdir()]
 )
