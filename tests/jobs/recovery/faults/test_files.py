@@ -106,15 +106,16 @@ def main(job):
         optimizer.step()
         optimizer.zero_grad()
         if job.step == 9:
-            is_done = os.path.exists("halved")
+            is_done = os.path.exists("lowered")
             torch.distributed.barrier()
             if not is_done:
-                optimizer.param_groups[0]["lr"] /= 2
+                optimizer.param_groups[0]["lr"] /= 5
             if not is_done and job.rank == 0:
-                pathlib.Path("halved").touch()
+                pathlib.Path("lowered").touch()
             if job.generation == 0:
                 print("rank", job.rank, "waits", flush=True)
-                time.sleep(1e6)
+                time.sleep(0 if job.rank else 1e6)
+                torch.distributed.barrier()
         job.commit()
     print("rate", optimizer.param_groups[0]["lr"], flush=True)
 
@@ -138,7 +139,7 @@ def test_work_that_a_lost_node_has_marked_as_done_is_repeated(launcher, etcd):
     for pid in lost.pid, *descendants_of(lost.pid):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    assert kept.wait() == 0 and "rate 0.5" in kept.stdout, seen()
+    assert kept.wait() == 0 and "rate 0.2" in kept.stdout, seen()
 
 
 MARKS = """
