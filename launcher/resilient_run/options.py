@@ -377,8 +377,9 @@ TABLE = {
     Option("--master-port PORT", NODE, "The port of node 0, for the backend static. On one node or "
            "with etcd, it is the first MASTER_PORT of the ranks."),
     Option("--local-addr HOST", NODE, "The address of this node. It is detected by default."),
-    Option("--rack NAME", NODE, "The rack or switch of this node, so that copies of its state go "
-           "to another one. Under Slurm, the default comes from SLURM_TOPOLOGY_ADDR.", default=""),
+    Option("--rack NAME", NODE, "The rack or switch of this node, so that its copies go to another "
+           "one, and its ranks stay in this one. Under Slurm, the default comes from "
+           "SLURM_TOPOLOGY_ADDR.", default=""),
     Option("--port-range LOW-HIGH", NODE, "The ports on which this node may listen, for firewalls.",
            read=parse_port_range),
   ),

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from resilient.core.protocol.model import Plan, Slot, Status
 from resilient_run.core.decisions.state import JobState
+from resilient_run.ext.machines.messages import OpenTrials
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
@@ -28,18 +29,17 @@ class RackChecks:
 
     def on_plan(self, before: JobState, after: JobState, plan: Plan) -> None:
         """Check a plan. The states are those of the leader before and after its decision."""
-        last, slots = before.plan, [member.slot for member in plan.members]
+        last = before.plan
         if not self.checks.cluster.settings.racks or last is None:
             return
         self._check_copies(plan)
-        if after.reorder([*slots, *plan.idle]) or _may_separate_replicas(plan):
+        if any(its[OpenTrials].exchange for its in (before, after)) or _may_separate_replicas(plan):
             return  # these rules come before those of the racks
         if not last.first_world_size and plan.mesh is not None:
             self._check_groups(plan)
         elif (last.world_size, last.mesh) == (plan.world_size, plan.mesh):
             self._check_replacements(_standing_by(before) & _standing_by(after), last, plan)
-            if not before.reorder([*slots, *plan.idle]):
-                self._check_ranks(last, plan)
+            self._check_ranks(last, plan)
 
     def _check_copies(self, plan: Plan) -> None:
         rack_of = self.rack_of

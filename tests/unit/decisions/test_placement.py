@@ -33,6 +33,7 @@ from resilient_run.core.decisions.job import coordinator, failover
 from resilient_run.core.decisions.members.placement import show
 from resilient_run.core.decisions.members.scale_up import scale_up_due_s
 from resilient_run.core.rendezvous import codec
+from resilient_run.ext.machines.exchange import with_healthy_ranks
 from resilient_run.ext.machines.messages import OpenTrials
 from tests.scenarios.scenario import Scenario, show_effect, show_slot
 
@@ -798,6 +799,20 @@ def test_a_replacement_from_another_rack_comes_from_the_smallest() -> None:
     world.lose("e")
     world.out(5)
     assert "".join(world.plan.nodes) == "abdf"
+
+
+@pytest.mark.parametrize(("racks", "nodes"), [("xxyyz", "abcd"), ("xxyyy", "abed")])
+def test_only_an_idle_node_of_the_same_rack_saves_the_wait_for_a_worker(racks, nodes) -> None:
+    world = in_racks(racks, Parallel(max_replicas=8), 5)
+    assert "".join(world.plan.nodes) == "abcd"
+    world.die("c/0", "c/1")
+    world.out(5)
+    assert "".join(world.plan.nodes) == nodes
+
+
+def test_ranks_are_exchanged_within_their_rack() -> None:
+    state = in_racks("xxxyyy", None, 6).state
+    assert {move.target.node for move in with_healthy_ranks(state, frozenset({2}))} == {"c"}
 
 
 def test_a_drained_leader_serves_its_store_until_the_first_step() -> None:

@@ -7,6 +7,7 @@ The slots of one node count as different hardware only if each has a device of i
 """
 
 from resilient.core.protocol.model import Harm, Plan, Slot
+from resilient.core.protocol.racks import assign
 from resilient.core.protocol.ranks import describe, from_ranks
 from resilient.ext.machines.messages import Move
 from resilient_run.core.decisions.members.standby import idle_workers
@@ -36,6 +37,7 @@ def with_healthy_ranks(state: JobState, ranks: frozenset[int]) -> tuple[Move, ..
     # The node of rank 0 comes last, because it often has files that the others lack.
     others = [node for node in reversed(list(plan.nodes)) if node not in nodes]
     others.sort(key=lambda node: -len(plan.ranks_on(node)))
+    others = _in_same_racks(state, sorted(nodes), others)
     tp = plan.mesh[2] if plan.mesh else 1
     groups = {rank // tp for rank in ranks}
     moves: list[Move] = []
@@ -44,6 +46,19 @@ def with_healthy_ranks(state: JobState, ranks: frozenset[int]) -> tuple[Move, ..
         pairs = zip(own, plan.members_on(other), strict=False)
         moves += [Move(one.rank, one.slot, partner.slot) for one, partner in pairs]
     return tuple(moves) if ranks <= {move.rank for move in moves} else ()
+
+
+def _in_same_racks(state: JobState, nodes: list[str], others: list[str]) -> list[str]:
+    """Return a partner for each node. The ranks stay where the exchange puts them, so among the
+    best partners, those of the same rack come first."""
+    plan = state.plan
+    assert plan is not None
+    size, first = len(plan.ranks_on(others[0])) if others else 0, plan.runs[0].node
+    best = [node for node in others if len(plan.ranks_on(node)) == size and node != first]
+    if len(best) < len(nodes):
+        return others
+    found = assign(dict(enumerate(state.racks_of(nodes))), state.racks_of(best))
+    return [best[index] for _, index in sorted(found.items())]
 
 
 def _within_nodes(state: JobState, ranks: frozenset[int], slots: list[Slot]) -> tuple[Move, ...]:

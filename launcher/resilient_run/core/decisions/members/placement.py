@@ -92,7 +92,11 @@ def why_no_mesh(state: JobState, chosen: Membership, coming: Iterable[Slot] = ()
 
 def without_waiting(state: JobState, chosen: Membership) -> Membership:
     """Return the membership without the ranks that the job waits for, if the ready workers make an
-    equally fast mesh and have an equally new step. Otherwise return it unchanged."""
+    equally fast mesh and have an equally new step. Otherwise return it unchanged.
+
+    A new worker takes seconds, but a rank that has moved to another rack slows down every step. So
+    the job does not skip the wait at this price.
+    """
     parallel = allowed(state)
     assert state.plan is not None
     if not chosen.waiting or state.plan.mesh is None or not isinstance(parallel, Parallel):
@@ -100,6 +104,10 @@ def without_waiting(state: JobState, chosen: Membership) -> Membership:
     ready = [slot for slot, _ in ready_slots(state, chosen)]
     if not state.config.replace and len(_counts(ready)) < state.config.min_nodes:
         return chosen  # the slots that are dropped would never return
+    unused = Counter(state.racks_of(slot.node for slot in (*chosen.idle, *chosen.slots.values())))
+    lacking = Counter(state.racks_of(slot.node for slot in _waited_for(state, chosen))) - unused
+    if lacking and unused.keys() - lacking.keys():
+        return chosen
     now = choice.fastest(parallel, _counts(ready))
     if isinstance(now, Refusal):
         return chosen
