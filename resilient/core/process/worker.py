@@ -22,6 +22,7 @@ from resilient.core.process.extension import WorkerExtension
 from resilient.core.process.generation import RankGeneration, connect_to_store, leave_groups
 from resilient.core.process.process import Process
 from resilient.core.process.rank_device import RankDevice
+from resilient.core.process.script import warm_start
 from resilient.core.process.training import TrainingSpec, new_context
 from resilient.core.process.watcher import Watcher
 from resilient.core.protocol import events as ev
@@ -137,6 +138,7 @@ class WorkerLoop:
             if isinstance(order, wire.Start):
                 self._enter(order)
             elif isinstance(order, wire.Import):
+                warm_start.import_ahead(order.modules)
                 imports.import_all(_safe_to_import(order.modules), stop=self._client.has_order)
                 for extension in self.extensions:
                     extension.carry_out(order)

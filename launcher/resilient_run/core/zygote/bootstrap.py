@@ -37,7 +37,7 @@ from resilient.core.stderr import MAX_TRACEBACK_CHARS, shortened, write
 from resilient.core.transient_errors import transient_cause_of
 from resilient_run.core.workers import diagnostics
 from resilient_run.core.workers.environment import OF_A_RANK
-from resilient_run.core.zygote import scratch, shutdown, sources
+from resilient_run.core.zygote import forkable, scratch, shutdown, sources
 from resilient_run.core.zygote.zygote import (
     Launch,
     die_with_parent,
@@ -60,17 +60,18 @@ def run(launch: Launch, handover: startup.Handover) -> int:
     """Run the user's script in this process, which was forked for it.
 
     Returns:
-        The exit code: 0 after a normal end, 1 after an exception. SystemExit is not caught.
+        The exit code: 0 after a normal end, 1 after an exception. SystemExit is not caught. The
+        fork server of the script returns from this function, too (warm_start.py).
     """
+    from resilient.core.process.script import warm_start
+
+    _protect_state(handover)
+    fork_server = warm_start.fork_reserve(handover.fds)
+    _begin_like_fresh_interpreter()
+    if fork_server is not None:
+        return shutdown.run_script(fork_server)
     _set_up_observation(handover)
-    # All workers have inherited the same random state. Seed the generators again, as if each worker
-    # were a new process. Python seeds its own generator at each fork.
-    sys.modules["torch"].default_generator.seed()
-    if "numpy.random" in sys.modules:
-        sys.modules["numpy.random"].seed()
-    _take_num_threads()
     _count_optimizer_steps(handover)
-    _unbuffer_streams()
     return shutdown.run_script(lambda: _run_script(launch, handover))
 
 
@@ -85,10 +86,19 @@ def run_spawned() -> None:
     assert handover is not None
     if not sys.flags.safe_path:
         sys.path.insert(0, "")  # set_first_path replaces this entry
+    _protect_state(handover)
     _set_up_observation(handover)
     with contextlib.suppress(ImportError):  # the interpreter of PYTHON_EXEC may have no torch
         _count_optimizer_steps(handover)
     sys.exit(_run_script(launch, handover))
+
+
+def _protect_state(handover: startup.Handover) -> None:
+    """Let no stop end a process that has the state of the last one."""
+    if handover.continuation:
+        from resilient.core.process.new_process import outlast_stop_signals
+
+        outlast_stop_signals()
 
 
 def _watch_preamble(handover: startup.Handover) -> None:
@@ -111,10 +121,6 @@ def _set_up_observation(handover: startup.Handover) -> None:
     """Install the handlers, and leave the completed handover for `@resilient.train`."""
     from resilient.core.process.script import children
 
-    if handover.continuation:
-        from resilient.core.process.new_process import outlast_stop_signals
-
-        outlast_stop_signals()
     for fd in handover.fds:
         os.set_inheritable(fd, False)
     faulthandler.enable(file=handover.stacks_fd, all_threads=True)
@@ -157,6 +163,16 @@ def _count_optimizer_steps(handover: startup.Handover) -> None:
 
 
 # ---------------------------------------------------------------- the state of a fresh interpreter
+
+
+def _begin_like_fresh_interpreter() -> None:
+    forkable.reopen_nvml()
+    # All forks have inherited the same random state. Python seeds only its own generator again.
+    sys.modules["torch"].default_generator.seed()
+    if "numpy.random" in sys.modules:
+        sys.modules["numpy.random"].seed()
+    _take_num_threads()
+    _unbuffer_streams()
 
 
 def _take_num_threads() -> None:

@@ -68,6 +68,7 @@ DEFAULT_PRELOAD = (
     "encodings.idna",  # for the first name of a host
     "pdb",  # each worker patches it
     "resilient.core.process.script.own_steps",
+    "resilient.core.process.script.warm_start",
 )
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1
@@ -822,7 +823,6 @@ class _Zygote:
                 continuation=tuple(continuation),
             )
             if launch.forks:
-                forkable.reopen_nvml()
                 return handover
             start_interpreter(launch, handover)
         except BaseException as error:

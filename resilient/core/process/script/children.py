@@ -1,8 +1,8 @@
 """Prepares the processes that `multiprocessing` starts for a worker without forking it.
 
-Data workers come from a *fork server* by default. This is a fresh interpreter
-that imports the script, and then lives as long as the worker. Its children inherit nothing from the
-worker. So they get these things with the data that `multiprocessing` sends to each of them:
+Data workers come from a *fork server* by default. It imports the script (warm_start.py), and then
+lives as long as the worker. Its children inherit nothing from the worker. So they get these things
+with the data that `multiprocessing` sends to each of them:
 
 * the variables of the rank, because the fork server still has those of its first generation;
 * the signal on which they write their stacks;
