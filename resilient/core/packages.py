@@ -4,8 +4,8 @@
 package if it imports the package, or has one of its objects. The only exceptions are Python, torch
 and `LIBRARIES`, with the packages that only these use.
 
-Only the script's *own* packages are set back. Another package may have made its changes only once,
-behind a flag, so a change there needs a new process. Both ways give the same result.
+The script's *own* packages are set back after each call. The *other* ones are set back only if the
+setup has changed them; see setup/holders.py.
 """
 
 import dis

@@ -11,9 +11,11 @@ Only what can be set back as a whole is set back. The following is only *watched
 * **An object with an opaque part,** such as a file, a thread or the tables of a tokenizer, and all
   that is in it. Half of such an object would not fit to its other half.
 * **The public values of a library's module or class** that the script has a name for.
-* **The variables of the other packages** that the script uses; see packages.py. The private
-  attributes of the objects in these variables are left out, because mere use fills them.
 * **Data:** the objects in a long container, and in a variable with very many parts.
+
+**The other packages that the script uses (packages.py) are set back as a whole, or not at all.**
+Otherwise a table could be empty again, while a flag says that it is filled. If the setup has left
+them unchanged, they stay as they are, with all that the loop fills in lazily.
 
 The limits below only choose between setting back and watching. What is watched is read completely
 (scans.py). What cannot be read counts as changed.
@@ -27,6 +29,7 @@ import dataclasses
 import functools
 import itertools
 import operator
+import threading
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -80,6 +83,7 @@ _RECORDS = (*CONTAINERS, argparse.Namespace, SimpleNamespace)
 _CLOSED = Ruling(Fate.LEFT_OUT)
 _CACHED_FUNCTION: Any = type(functools.cache(len))
 _CODE = (*CODE, Globals, staticmethod, classmethod, _CACHED_FUNCTION)
+_LOCKS = type(threading.Lock()), type(threading.RLock())
 _TABLES_OF_MODULES = [name for name, part in vars(nn.Module()).items() if isinstance(part, dict)]
 _MAX_LIBRARY_BYTES, _MAX_PATH_CHARS, _MAX_WEAK_DEPTH = 1 << 16, 200, 20
 
@@ -278,6 +282,7 @@ class HolderTable:
         self._objects: dict[int, Reference] = {}  # no other object may get their ids
         self._weak: set[int] = set()  # but if one of these is gone, the process is replaced
         self._of_libraries: set[int] = set()  # watched only to the end of the set-up
+        self._of_packages: set[int] = set()  # the same, unless the set-up changes one of them
 
     def __iter__(self) -> Iterator[Holder]:
         return itertools.chain.from_iterable(self.by_id.values())
@@ -287,11 +292,15 @@ class HolderTable:
         return self.changed_in_set_up or next(filter(None, map(Holder.first_change, self)), "")
 
     def end_set_up(self) -> None:
-        """Compare other packages, and their objects with opaque parts, for the last time.
+        """Stop watching the objects of libraries that have opaque parts, and the other packages
+        unless they have to be set back.
 
         Mere use changes many of them. What the loop changes is unprotected state, like any other.
         """
-        for key in filter(self._of_libraries.__contains__, self.by_id):
+        inside = (holder for key in self._of_packages for holder in self.by_id.get(key, ()))
+        are_changed = any(holder.write and holder.first_change() for holder in inside)
+        keys = self._of_libraries if are_changed else self._of_libraries | self._of_packages
+        for key in filter(keys.__contains__, self.by_id):
             for holder in [holder for holder in self.by_id[key] if not holder.is_unread]:
                 self.changed_in_set_up = self.changed_in_set_up or holder.first_change()
                 self.by_id[key].remove(holder)
@@ -494,33 +503,39 @@ class HolderTable:
         def behind(closed: set[int]) -> set[int]:
             """Return the objects to which each way leads through one of the closed ones."""
             parts = {key: found[key].parts for key in found.keys() - closed}
-            starts = [*roots, *(key for key in of_kind("code") - others if found[key].holders)]
+            starts = [*roots, *(key for key in of_kind("code") - closed if found[key].holders)]
             return found.keys() - _reached(starts, lambda key: parts.get(key, ()))
 
         others = {key for key in found if found[key].is_of_other_package}
-        partly = _reached(of_kind("opaque"), _owners_in(found).__getitem__) & of_kind("object")
-        for key in partly | others | behind(partly | others | of_kind("library")):
+        inside = behind(others)
+        # A package guards what it fills in lazily with a lock, which has no state between calls.
+        opaque = of_kind("opaque") - {k for k in inside if type(found[k].reference()) in _LOCKS}
+        partly = _reached(opaque, _owners_in(found).__getitem__) & of_kind("object")
+        for key in partly | behind(partly | of_kind("library")):
             for holder in found[key].holders:
                 holder.is_state |= holder.write is not None
                 holder.write = None
         if (packages := self._packages) is not None:
             foreign = {key for key in partly if not packages.owns(type(found[key].reference()))}
-            self._of_libraries |= foreign | others | behind(foreign | others)
-            self._leave_out_private(behind(others) - of_kind("code"), found, packages)
+            self._of_packages |= others | inside
+            self._of_libraries |= (foreign | behind(foreign | others)) - others - inside
+            self._leave_out_private(inside - of_kind("code"), found, packages)
         for key in of_kind("library") | behind(of_kind("library")):
             self.in_libraries += found[key].holders
 
     def _leave_out_private(
         self, inside: set[int], found: dict[int, _Found], packages: Packages
     ) -> None:
-        """Stop watching the private attributes of the objects that only other packages have.
+        """Stop watching the private attributes of those objects of `LIBRARIES` that only other
+        packages have.
 
         An object with items may be a configuration, which keeps its settings in such attributes.
         """
         parts = {key: place.parts for key, place in found.items()}
         for key in inside:
             place, kind = found[key], type(found[key].reference())
-            if place.kind == "object" and not (hasattr(kind, "__getitem__") or packages.owns(kind)):
+            is_listed = not (packages.has(kind) or packages.is_of_platform(kind))
+            if place.kind == "object" and is_listed and not hasattr(kind, "__getitem__"):
                 values = variables_of(place.reference()).items()
                 parts[key] = [id(part) for name, part in values if not _is_private(name)]
                 for holder in place.holders:

@@ -320,15 +320,10 @@ USES = {
 
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.parametrize("folder", [".", "site-packages"])
-def test_a_helper_is_set_back_or_costs_a_process(
-    start: Start, tmp_path: Path, folder: str, use: str
-):
+def test_a_helper_is_set_back(start: Start, tmp_path: Path, folder: str, use: str):
     (tmp_path / folder / "case_helper.py").write_text(HELPER)
     process = start(*USES[use])
-    if folder == "." and use != "no module":
-        assert [(process.call(), process.first.set_back()) for _ in range(2)] == [(1, "")] * 2
-    else:
-        assert process.call() == 1 and process.first.set_back() == "case_helper._count"
+    assert [(process.call(), process.first.set_back()) for _ in range(2)] == [(1, "")] * 2
 
 
 def test_a_library_may_fill_its_registry_by_an_import(start: Start, tmp_path: Path) -> None:
@@ -346,33 +341,56 @@ def test_a_library_may_fill_its_registry_by_an_import(start: Start, tmp_path: Pa
     assert process.first.set_back() == "case_library.FORMATS"
 
 
-OBJECTS = """
+PACKAGE = """
+import case_library, itertools, threading
 class Registry:
     def __init__(self):
-        self._is_filled, self._names, self.names = False, [], []
-class Config(Registry):
-    def __getitem__(self, index): ...
-registry, config = Registry(), Config()
+        self._lock, self._is_filled, self._names = threading.Lock(), False, []
+    def add(self, name):
+        assert name not in self._names
+        self._names.append(name)
+        return list(self._names)
+    def get(self):
+        with self._lock:
+            if not self._is_filled:
+                self._is_filled = True
+                TABLE["size"] = TABLE.get("size", 0) + 1
+        return TABLE["size"]
+TABLE, registry, numbers, logger = {}, Registry(), itertools.count(), case_library.Logger()
+"""
+LOGGER = """
+import io
+class Logger:
+    def __init__(self):
+        self._file, self._levels = io.StringIO(), []
+    def log(self):
+        self._levels.append(1)
 """
 
 
 @pytest.mark.parametrize(
-    ("change", "path"),
+    ("set_up", "loop", "path"),
     [
-        ("registry._is_filled = True", ""),
-        ("registry._names.append(1)", ""),
-        ("registry.names.append(1)", "case_helper.registry.names"),
-        ("config._names.append(1)", "case_helper.config._names"),
+        ("registry.get()", "logger.log()", ""),
+        ("registry.add('net')", "registry.get()", ""),
+        ("logger.log()", "next(numbers)", ""),
+        ("next(numbers)", "0", "case_helper.numbers"),
+        ("registry.get()", "next(numbers)", "case_helper.numbers"),
     ],
 )
-def test_the_private_attributes_in_another_package_cost_no_process(
-    start: Start, tmp_path: Path, change: str, path: str
+def test_an_installed_package_is_set_back_as_a_whole_or_not_at_all(
+    start: Start, tmp_path: Path, set_up: str, loop: str, path: str
 ) -> None:
-    (tmp_path / "site-packages/case_helper.py").write_text(f"{OBJECTS}def use(): {change}")
-    process = start("import case_helper", "case_helper.use()")
-    process.call()
-    process.first.end_set_up({})
-    assert process.first.set_back() == path
+    functions = f"def set_up(): return {set_up}\ndef loop(): {loop}"
+    (tmp_path / "site-packages/case_helper.py").write_text(PACKAGE + functions)
+    (tmp_path / "site-packages/case_library.py").write_text(LOGGER)
+    process, found = start("import case_helper", "return case_helper.set_up()"), []
+    for _ in range(1 if path else 3):
+        found.append(process.call())
+        process.first.end_set_up({})
+        process.script.case_helper.loop()
+        assert process.first.set_back() == path
+        assert found[-1] == found[0]
 
 
 def test_a_patch_of_torch_costs_a_process(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
