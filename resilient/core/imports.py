@@ -63,6 +63,8 @@ script_packages = {"__main__"}
 
 _last_before_script = ""
 """The newest module that this process had before the script."""
+_last_before_ahead = ""
+"""The newest module that the zygote had before it imported those of the script."""
 _last_reported = ""
 """The newest module that `report` need not name."""
 _environment: dict[str, str] = {}
@@ -233,15 +235,22 @@ with_group_functions = ModulesWith("init_process_group", "destroy_process_group"
 """The zygote searches its modules for these names, so that a worker searches only its own."""
 
 
+def begin_imports_ahead() -> None:
+    """Count the following imports of a zygote as those of the script, which has made them first."""
+    global _last_before_ahead
+    _last_before_ahead = _last_before_ahead or _newest_module()
+
+
 def begin_script() -> None:
     """Remember the modules and the environment that this process had before the script."""
     global _last_before_script, _last_reported, _environment
-    _last_before_script = _last_reported = _newest_module()
+    _last_reported = _newest_module()
+    _last_before_script = _last_before_ahead or _last_reported
     _environment = dict(os.environ)
 
 
 def since_script_began() -> list[str]:
-    """Return the main module, and the modules that were imported since `begin_script`."""
+    """Return the main module, and the modules that the script has imported or got ahead."""
     return ["__main__", *_imported_after(_last_before_script)]
 
 
