@@ -434,6 +434,9 @@ class Job:
         The job refuses such a loop otherwise. Use this if the script itself restores or recomputes
         the variables, or if their loss does no harm. Call this before the first step.
 
+        A recovery whose first step gets another loss than before the fault still ends the job. The
+        name `"repeated steps"` accepts that, too.
+
         Args:
             names: the names of the variables, as the error message shows them.
 

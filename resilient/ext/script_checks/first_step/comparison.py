@@ -16,6 +16,10 @@ step in new processes, since an old one may still advance the lost value. If two
 bitwise, the job ends with a `ConfigError` and keeps its checkpoint. If two of them disagree, and
 both had new processes, the training goes on and does not compare these values again.
 
+A difference cannot be traced to a variable, and a handled one, such as a sum for the log, differs
+after nearly every fault. So only those names of `job.mark_handled` excuse a difference that ask for
+other numbers by themselves: `REPEATED_STEPS`, cuDNN's dropout, and the data of a protected loader.
+
 On another size, only the settings can be compared. The leader takes the `ConfigError` for a failure
 of this size, and returns to the old one; see decisions/faults/sizes.py.
 """
@@ -69,6 +73,9 @@ MAX_RUNS = 3
 LOSSES, SETTINGS, RATES = "losses", "settings", "rates"
 """The kinds of values; see `Original`."""
 
+REPEATED_STEPS = "repeated steps"
+"""The name with which a script accepts any difference."""
+
 _has_trained = False  # this process has begun the steps of an earlier call
 
 
@@ -98,6 +105,7 @@ class FirstSteps(CallExtension):
         self._place, self._protected = call.generation_context, call.context.protected
         self._optimizers: dict[str, Optimizer] = {}
         self._script = self._device = ""
+        self._excuses = [REPEATED_STEPS, "rnn_dropout"]
         self._is_new_process = not _has_trained
         self._inconclusive = frozenset[str]()
         self._restored: CheckpointNotes | None = None  # of the resume point, until its first step
@@ -112,6 +120,7 @@ class FirstSteps(CallExtension):
         global _has_trained
         _has_trained, device, point = True, self._call.device, self._place.resume_point
         self._optimizers = {k: one for k, one in objects.items() if isinstance(one, Optimizer)}
+        self._excuses += (hooks.name for hooks in self._call.loaders.protected)
         arguments = [word for word in sys.argv[1:] if _is_setting(word)]
         self._script = f"{CODE.digest} {digest_of(ascii(arguments).encode())}"
         self._device = f"{_kind_of(device)} {torch.__version__}"
@@ -367,12 +376,14 @@ class FirstSteps(CallExtension):
             "the training depends on a value that a recovery does not restore: in two repetitions "
             f"of step {step}, {difference} before the fault"
         )
-        if not any(self._protected.context.reduce([bool(self._call.handled_names)])):
+        is_accepted = any(is_within(name, self._excuses) for name in self._call.handled_names)
+        if not any(self._protected.context.reduce([is_accepted])):
             self._leave(
                 ConfigError(
-                    f"{problem}. Look for state in a library, in native code or in a file, and "
-                    "pass an object that saves it to job.protect(). To accept the loss, or a "
-                    "change that you have made, pass the name of the value to job.mark_handled()"
+                    f"{problem}. Look for state in a library, in native code, in a file, or in a "
+                    "variable that you have marked as handled, and pass an object that saves it to "
+                    "job.protect(). To accept the loss, or a change that you have made, call "
+                    f'job.mark_handled("{REPEATED_STEPS}")'
                 )
             )
         if not place.rank:

@@ -39,7 +39,8 @@ def main(job, args: argparse.Namespace) -> None:
     is_lambda = args.rate == "lambda"
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: size) if is_lambda else None
     model = torch.compile(model, backend="aot_eager") if args.compile else model
-    job.mark_handled(*os.environ.get("HANDLED", "").split())
+    job.mark_handled("total", *os.environ.get("HANDLED", "").splitlines())
+    total = 0.0  # each fault resets it, which must not excuse the loss of another value
     job.protect(model=model, optimizer=optimizer, loader=loader, scheduler=scheduler)
     for _ in job.epochs(1):
         if args.rate == "epoch":
@@ -52,6 +53,7 @@ def main(job, args: argparse.Namespace) -> None:
             torch.autograd.backward(loss, torch.full_like(loss, 1 + 1e-4 * noise()))
             optimizer.step()
             optimizer.zero_grad()
+            total += loss.item()
             if scheduler:
                 scheduler.step()
             if job.step + 1 == args.stop:

@@ -51,8 +51,8 @@ def test_a_lost_value_ends_each_start_until_it_is_handled(launcher, tmp_path, la
     assert_refused(again := start(launcher, options, arguments).wait(), LOST)
     assert resumed_steps(again) == [step, step] and files_of(tmp_path / "saved") == good
 
-    handled = start(launcher, f"{options} --inject=kill:rank=0,step=22", arguments, HANDLED="rand")
-    run = handled.wait()
+    options += " --inject=kill:rank=0,step=22"
+    run = start(launcher, options, arguments, HANDLED="repeated steps").wait()
     assert run.code == 0 and len(run.warnings) == 1 and LOST in run.warnings[0], run.text()
 
 
