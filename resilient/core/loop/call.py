@@ -40,11 +40,12 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import ResumeKind
 from resilient.core.protocol.storage import StorageSettings
-from resilient.core.setup import first_call, first_weights
+from resilient.core.setup import first_call, first_weights, switches
 from resilient.core.setup.build import modules_in
 from resilient.core.setup.initial_globals import InitialGlobals
 from resilient.core.state.encoding import note_device
 from resilient.core.state.manifest import Mesh
+from resilient.core.state.objects.process import ProcessSettings
 from resilient.core.state.small_state.rng import seed_rank
 from resilient.core.stderr import say
 from resilient.core.torch_private import ddp
@@ -91,6 +92,7 @@ class TrainCall:
         self.initial_globals: InitialGlobals | None = None
         self.handled_names: set[str] = set()
         self._fields.of_script.handled = self.handled_names
+        self._fields.of_script.settings = ProcessSettings(switches.of_training())
         self.loop_start = LoopStart(self._fields.of_script)
         self.needs_first_weights = False
         self.extensions = CallExtensions()

@@ -43,7 +43,7 @@ from torch import Tensor, nn
 
 from resilient.core.builtin_types import DICTS, FROZEN
 from resilient.core.packages import Globals, Packages
-from resilient.core.state.objects.scans import ValueScan, base_of, is_handled_elsewhere, is_opaque
+from resilient.core.state.objects.scans import ValueScan, is_handled_elsewhere, is_opaque
 from resilient.core.state.objects.values import read_generator, write_generator
 from resilient.core.state.objects.walk import (
     ATOMS,
@@ -53,6 +53,7 @@ from resilient.core.state.objects.walk import (
     GENERATORS,
     Fate,
     Ruling,
+    base_of,
     elements_of,
     is_constant,
     is_or_wraps,

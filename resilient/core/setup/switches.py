@@ -21,6 +21,7 @@ import torch.utils.deterministic
 
 from resilient.core.packages import CODE_KINDS, Packages, namespace_of
 from resilient.core.setup.holders import MISSING, Content, Holder
+from resilient.core.state.objects.process import Switches
 from resilient.core.torch_private.tensors import all_global_hooks
 
 _ATTRIBUTES = (
@@ -80,13 +81,27 @@ def of_libraries(packages: Packages) -> Holder:
     return Holder("", read, None)
 
 
-def _of_torch() -> list[Holder]:
+def of_training() -> Switches:
+    """Return the switches that a loop may change for good, to compute its later steps otherwise.
+
+    Grad mode, autocast and the default device are missing, because a `with` around the step sets
+    them, and a recovery enters that block again.
+    """
+    return {
+        holder.path: (functools.partial(_value_of, holder), functools.partial(holder.write, ""))
+        for holder in _of_kernels()
+        if holder.write
+    }
+
+
+def _value_of(holder: Holder) -> Any:
+    return holder.read().get("")
+
+
+def _of_kernels() -> list[Holder]:
     precision = torch.get_float32_matmul_precision, torch.set_float32_matmul_precision
     holders = [
         _switch("torch's default type", torch.get_default_dtype, torch.set_default_dtype),
-        _switch("torch's default device", torch.get_default_device, _set_default_device),
-        _switch("torch's grad mode", torch.is_grad_enabled, torch.set_grad_enabled),
-        _switch("torch's anomaly detection", torch.is_anomaly_enabled, torch.set_anomaly_enabled),
         _switch("torch's number of threads", torch.get_num_threads, torch.set_num_threads),
         _switch("torch's flushing of denormals", _flushes_denormals, torch.set_flush_denormal),
         _switch(
@@ -102,6 +117,16 @@ def _of_torch() -> list[Holder]:
     for kind in ("flash", "mem_efficient", "math", "cudnn"):
         functions = operator.attrgetter(f"{kind}_sdp_enabled", f"enable_{kind}_sdp")
         holders.append(_switch(f"torch's {kind} attention", *functions(torch.backends.cuda)))
+    return holders
+
+
+def _of_torch() -> list[Holder]:
+    holders = [
+        *_of_kernels(),
+        _switch("torch's default device", torch.get_default_device, _set_default_device),
+        _switch("torch's grad mode", torch.is_grad_enabled, torch.set_grad_enabled),
+        _switch("torch's anomaly detection", torch.is_anomaly_enabled, torch.set_anomaly_enabled),
+    ]
     for device in ("cpu", "cuda"):
         for get, put in (
             (torch.is_autocast_enabled, torch.set_autocast_enabled),

@@ -183,7 +183,6 @@ class Protected:
             generation,
             registry.objects,
             registry.optimizers,
-            has_mesh=mesh is not None,
         )
         options = context.own_options(copy_every, needs_first_weights)
         self._loaded = 0, 0

@@ -13,9 +13,9 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from resilient.core.state.objects.attributes import is_class_of_script
 from resilient.core.state.objects.paths import is_within
 from resilient.core.state.objects.reach import is_module_of_script, tables_of_hooks
+from resilient.core.state.objects.walk import is_class_of_script
 from resilient.core.state.small_state.fields import ProtectedFields
 from resilient.errors import ConfigError
 

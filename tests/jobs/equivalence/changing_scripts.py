@@ -111,7 +111,8 @@ def sampler_with_one_seed(job):
     without=("fewer",),
 )
 def pruning_in_later_epochs(job):
-    """It prunes after and before the batches, and removes one mask before the training ends."""
+    """It prunes after and before the batches, and removes two masks before the training ends. The
+    loss depends on the order of the parameters, which pruning changes."""
     model = net()
     layers, wrapped = [(model[0], "weight"), (model[2], "weight")], DDP(model)
     optimizer, loader = adam(model), job.loader(Points(), 4)
@@ -124,13 +125,14 @@ def pruning_in_later_epochs(job):
             prune.global_unstructured(layers, prune.L1Unstructured, amount=0.2)
         if epoch == 3:
             prune.remove(model[0], "bias")
+            prune.remove(*layers[1])
         for batch in loader:
-            loss_of(wrapped, batch).backward()
+            place = sum(index * param.dim() for index, param in enumerate(model.parameters()))
+            (loss_of(wrapped, batch) * place).backward()
             update(optimizer)
         if epoch == 0:
             prune.global_unstructured(layers, prune.L1Unstructured, amount=0.2)
-    for layer in layers:
-        prune.remove(*layer)
+    prune.remove(*layers[0])
     return {"model": model, "optimizer": optimizer}
 
 

@@ -2,8 +2,10 @@
 
 import argparse
 import collections
+import os
 import random
 import time
+from contextlib import ExitStack
 
 import torch
 from torch import nn
@@ -70,6 +72,47 @@ def unprotected_objects(job):
             teacher[0].weight.data.mul_(0.99)
         options.noise /= 2
     return {"model": model, "optimizer": optimizer, "teacher": teacher}
+
+
+@row("rank=1,step=17", is_stopped=True, without=("fewer", "resize"))
+def new_objects_and_settings(job):
+    """The first steps create the objects and change the settings, and the later ones use them."""
+    model, loader = parallel(net()), job.loader(Points(), 4)
+    optimizer, kept, weights = adam(model), argparse.Namespace(), {Meter(): 0.5}
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    with ExitStack() as at_end:  # the original runs all rows in one process
+        at_end.callback(os.environ.pop, "PHASE", None)
+        at_end.callback(torch.set_default_dtype, torch.get_default_dtype())
+        at_end.callback(setattr, torch.backends.cudnn, "benchmark", False)
+        for _ in job.epochs(3):
+            for batch in loader:
+                if job.step == 1:
+                    torch.set_default_dtype(torch.float64)
+                    torch.backends.cudnn.benchmark, os.environ["PHASE"] = True, "2"
+                    kept.sums, kept.shift = torch.zeros(4), torch.ones(1, requires_grad=True)
+                    kept.head, kept.prior = kept.sums[:2], torch.distributions.Normal(0.0, 2.0)
+                loss = loss_of(model, batch)
+                weight = sum(meter.add(loss) * share for meter, share in weights.items())
+                weight += int(os.environ.get("PHASE", "1")) + torch.backends.cudnn.benchmark
+                weight += torch.tensor(0.1).item()
+                if job.step >= 1:
+                    kept.head += 0.01
+                    kept.shift.square().backward()
+                    weight += (kept.sums.sum() + kept.shift.grad + kept.prior.scale).item()
+                (loss * weight).backward()
+                update(optimizer)
+    return {"model": model, "optimizer": optimizer}
+
+
+@row(refusal='call job.mark_handled("model.queue")', also_in=("fsdp",))
+def large_attribute_on_a_mesh(job):
+    def loss(model, batch):
+        model.queue.add_(1)
+        return loss_of(model, batch)
+
+    model = parallel(net())
+    model.queue = torch.zeros(1 << 19)
+    return fit(job, model, loss=loss)
 
 
 class Packer:

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 
 from resilient.core.state.boxes import show, size_of
 from resilient.core.state.encoding import decode, encode
@@ -57,13 +57,25 @@ def check_protectable(registry: ProtectedObjects) -> None:
     check_others(others)
 
 
-def check_others(others: Mapping[str, Tensor]) -> None:
-    """Raise ConfigError if an object that is neither a module nor an optimizer has a large tensor.
+def check_others(others: Mapping[str, Tensor], objects: Mapping[str, Any] | None = None) -> None:
+    """Raise ConfigError for a large tensor that is no parameter, buffer or optimizer state.
 
     This is also checked at each checkpoint, because a moving average may be empty until its first
     update.
+
+    Args:
+        objects: the protected ones by name.
     """
     for key, tensor in others.items():
+        owner, _, path = key.partition(".")
+        if tensor.numel() > 1 and isinstance((objects or {}).get(owner), nn.Module):
+            name = path.partition(".")[0]
+            raise ConfigError(
+                f'the training changes the large attribute "{name}" in the modules of {owner}, and '
+                "with FSDP2 or parallel=, only parameters and buffers can be resharded: register "
+                "it as a buffer. If it is a cache that the module makes again, or the training "
+                f'does not need it, call job.mark_handled("{owner}.{name}")'
+            )
         if tensor.numel() > 1:
             raise ConfigError(
                 f"{key} is a tensor of shape {tuple(tensor.shape)} in an object that is not a "

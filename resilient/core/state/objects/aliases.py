@@ -86,6 +86,16 @@ class Aliases:
                 return (_ITSELF if tensor is value else _DETACHED) + key
         return None
 
+    def around(self, value: Any) -> list[tuple[str, Tensor]]:
+        """Return the tensors that have the storage of a value, each after its name."""
+        keys = self._by_storage.get(storage_of(value), ())
+        return [(_ITSELF + key, self._tensor_at(key)) for key in keys]
+
+    def tensor_named(self, name: str) -> Tensor | None:
+        """Return the tensor for a name of `around`, or None for any other name."""
+        is_known = name.startswith(_ITSELF) and key_of_alias(name) in self._places
+        return self._tensor_at(key_of_alias(name)) if is_known else None
+
     def path_of_module(self, module: nn.Module) -> str | None:
         """Return the path of a protected module or of one of its submodules, or None."""
         return next((path for path, owner in self._owners if owner is module), None)

@@ -5,19 +5,19 @@ stay as the train function has set them. They may depend on the rank, or be too 
 
 walk.py says which parts count, and a `Mark` shows each change of them. A value of the setup that
 cannot be copied, such as a configuration with cycles, is left to scope.py, which restores its parts
-in place. A new value that cannot be copied is *left out*, and the record lists its attribute.
+in place. A new value that cannot be copied is *left out* as far as left_out.py allows, and the
+record lists its attribute.
 """
 
 import functools
-import gc
 import io
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import compress, count, filterfalse, repeat
+from itertools import chain, compress, count, filterfalse, repeat
 from operator import attrgetter, is_, is_not
-from types import FunctionType, MappingProxyType, MethodType
+from types import FunctionType, MethodType
 from typing import Any
 
 import numpy
@@ -26,11 +26,12 @@ from torch import Tensor, nn
 from torch.jit import RecursiveScriptModule
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.core.imports import is_of_framework, is_script_module
 from resilient.core.state.encoding import decode, pack
 from resilient.core.state.fingerprint import hash_of
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
+from resilient.core.state.objects.left_out import Parts, is_own, refusal
 from resilient.core.state.objects.marks import Mark, is_same
+from resilient.core.state.objects.paths import is_within
 from resilient.core.state.objects.plain import (
     MAX_SMALL_BYTES,
     Declared,
@@ -55,18 +56,21 @@ from resilient.core.state.objects.walk import (
     COPIED,
     FRAMEWORKS,
     IS_CODE,
+    MODELS,
     UNPROTECTED,
     Classifier,
     Fate,
     Ruling,
+    as_dict,
     attributes_of,
     belongs_to,
     elements_of,
     has_slots,
+    is_class_of_script,
     is_constant,
+    is_flat,
     is_of_platform,
     is_of_process,
-    is_of_runtime,
     is_options,
     is_readable,
     is_value,
@@ -96,9 +100,8 @@ _IN_GRAPH = "it is a large result of the forward pass, whose graph cannot be res
 _DESCRIBES = "it may describe another attribute or a hook that is not restored"
 
 _LEFT_OUT = "(left out)"  # the field that lists the attributes which have changed, but are missing
+_ORDER = "(order)"  # the field with the order of the parameters in the submodules
 _DELETED = "<resilient.deleted>"  # stands for the value of an attribute that does not exist
-
-MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
 
 _OF_TORCH = ("_dynamo", "_fsdp", "_ddp", "_is_", "_has_", "_local_tensor", "_spec")
 """The beginnings of the attributes that torch and the frameworks give to a parameter."""
@@ -119,7 +122,7 @@ class Surroundings:
         converter: the one that will encode the fields.
         has_new_hooks: returns whether the script has added hooks to its modules since `protect`.
         has_shards: a framework keeps its own things in the attributes of the parameters.
-        has_mesh: no large value can be kept outside of the parameters and the buffers.
+        handled: the arguments of `job.mark_handled`.
     """
 
     classifier: Classifier = field(default_factory=Classifier)
@@ -127,7 +130,7 @@ class Surroundings:
     aliases: Aliases = NO_ALIASES
     has_new_hooks: Callable[[], bool] = lambda: False
     has_shards: bool = False
-    has_mesh: bool = False
+    handled: Collection[str] = ()
 
 
 @dataclass(eq=False)
@@ -182,7 +185,7 @@ class AttributeWatch:
         """Take a mark of each of these values that can change in place."""
         holders: dict[int, list[_Key]] = {}
         for key, value in values.items():
-            if not (_is_flat(value) or is_constant(value)):
+            if not (is_flat(value) or is_constant(value)):
                 holders.setdefault(id(value), []).append(key)
         for keys in holders.values():
             mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]))
@@ -354,7 +357,7 @@ class Attributes(AttributeWatch, Fields):
 
     def _mutable(self) -> Iterator[tuple[_Key, Any]]:
         """Yield the first values that are not flat."""
-        return (item for item in self._first.items() if not _is_flat(item[1]))
+        return (item for item in self._first.items() if not is_flat(item[1]))
 
     # ------------------------------------------------------------ the records of earlier releases
 
@@ -458,10 +461,37 @@ class Attributes(AttributeWatch, Fields):
                 if self._sizes[key] > MAX_SMALL_BYTES:
                     return _TOO_MUCH
             pack(plain, "", put)
-        except ConfigError:
+        except ConfigError as error:
+            self._check_may_lose(key, value, str(error))
             ruling = self._classifier.classify(value)
             return ruling.reason if ruling.fate is Fate.LEFT_OUT else _UNCOPYABLE
-        return _UNCOPYABLE if any(map(self._is_uncopyable, tensors)) else ""
+        if not any(map(self._is_uncopyable, tensors)):
+            return ""
+        self._check_may_lose(key, value, "it has a DTensor. Register that as a buffer")
+        return _UNCOPYABLE
+
+    def _check_may_lose(self, key: _Key, value: Any, cause: str) -> None:
+        """Raise ConfigError if the script keeps state in a value that cannot be copied."""
+        is_of_library = value is self._first.get(key) and not is_own(value)
+        if self._is_of_script(key) and not is_of_library and not self._is_handled(key):
+            parts = Parts(value, self._classifier.classify)
+            is_code = any(ruling == UNPROTECTED for _, ruling in parts.all)  # see `new_code`
+            if parts.have_state and not is_code:
+                raise refusal(self._name_of(key), cause)
+
+    def _is_of_script(self, key: _Key) -> bool:
+        """Return whether an attribute is state of the script, and no cache of a library. A hook of
+        a framework may complete the setup after `job.protect`, which it does in each call."""
+        kinds = type(self.owners[key[0]]).__mro__
+        return self.has_committed and any(map(is_class_of_script, kinds))
+
+    def _name_of(self, key: _Key) -> str:
+        """Return the name of an attribute for `job.mark_handled`."""
+        return self.path_of(key)
+
+    def _is_handled(self, key: _Key) -> bool:
+        names = self.path_of(key), self._name_of(key)
+        return any(is_within(name, self._surroundings.handled) for name in names)
 
     def _has_limit(self, key: _Key, value: Any) -> bool:
         """Return whether an attribute counts against the limit of modules; see `ModuleAttributes`.
@@ -473,7 +503,8 @@ class Attributes(AttributeWatch, Fields):
         return is_of_module and (key[1].startswith("_") or not _has_only_tensors_and_atoms(value))
 
     def _is_uncopyable(self, tensor: Tensor) -> bool:
-        return not is_readable(tensor) or (tensor.requires_grad and tensor.is_leaf)
+        is_parameter = type(tensor) is not Tensor and tensor.requires_grad and tensor.is_leaf
+        return is_parameter or not is_readable(tensor)
 
     def _field_path_of(self, key: _Key) -> str:
         """Return the path under which `ProtectedFields` knows an attribute."""
@@ -520,7 +551,7 @@ class Attributes(AttributeWatch, Fields):
     # ------------------------------------------------------------ for `ProtectedFields`
 
     def objects(self) -> dict[str, Any]:
-        found = ((key, value) for key, value in self._find_all().items() if not _is_flat(value))
+        found = ((key, value) for key, value in self._find_all().items() if not is_flat(value))
         classify = self._classifier.classify
         return self._fields_of({k: v for k, v in found if classify(v).fate is not Fate.PROCESS})
 
@@ -625,6 +656,9 @@ class PlainObject(Attributes):
     def _is_uncopyable(self, tensor: Tensor) -> bool:
         return False
 
+    def _is_of_script(self, key: _Key) -> bool:
+        return not self._wanted
+
     def objects(self) -> dict[str, Any]:
         found = self._find_all().items()
         return {name: value for (_, name), value in found if not is_of_process(value)}
@@ -647,7 +681,7 @@ class ModuleAttributes(Attributes):
 
     All attributes with the same name are one field, with the values by submodule. So a field is the
     same for all stages of a pipeline. The changed attributes of a library's modules, which are
-    usually caches, have a limit. So have all attributes on a mesh, which cannot keep large fields.
+    usually caches, have a limit. So have those that the script has marked as handled.
 
     Args:
         taken: the ids of modules whose attributes another object keeps.
@@ -666,14 +700,25 @@ class ModuleAttributes(Attributes):
             if hasattr(type(part), "metric_state")
         }
         self._find_parts()
+        self._first_order = self._read_order()
         self._first_trained = {path: param.requires_grad for path, param in self._params.items()}
 
     def _find_parts(self) -> None:
         parts = submodules(self._module).items()
         self.owners = {k: v for k, v in parts if not isinstance(v, DistributedDataParallel)}
         self._params = dict(parameters_in(self._module))
+        tables = ((path, module_dicts(owner)[0]) for path, owner in self.owners.items())
+        self._tables = {path: table for path, table in tables if isinstance(table, dict)}
+        self._seen_names: list[str] = []
+        self._order: dict[str, list[str]] = {}  # where it differs from the first one
         self._seen_trained: list[bool] = []
         self._trained: dict[str, bool] = {}  # where it differs from the first value
+
+    def _read_order(self) -> dict[str, list[str]]:
+        """Return the names of the parameters of each submodule. Pruning moves one to the end, which
+        changes the order of a sum such as that of `clip_grad_norm_`."""
+        tables = self._tables.items()
+        return {path: [name.removesuffix("_orig") for name in table] for path, table in tables}
 
     def _follow_owners(self) -> None:
         parts = submodules(self._module)
@@ -749,8 +794,20 @@ class ModuleAttributes(Attributes):
         return values
 
     def _has_limit(self, key: _Key, value: Any) -> bool:
-        is_own = any(map(is_class_of_script, type(self.owners[key[0]]).__mro__))
-        return self._surroundings.has_mesh or self._surroundings.has_shards or not is_own
+        return not self._is_of_script(key) or self._is_handled(key)
+
+    def _is_of_script(self, key: _Key) -> bool:
+        owner = self.owners[key[0]]
+        kinds = (owner if isinstance(owner, type) else type(owner)).__mro__
+        # Torch's layers and namespaces have no caches, unless a framework with shards adds some.
+        first = next(kind for kind in kinds if not belongs_to(kind, ["torch.distributed"]))
+        is_bare = belongs_to(first, ["torch.nn.modules", "argparse", "types"])
+        return any(map(is_class_of_script, kinds)) or (
+            is_bare and not self._surroundings.has_shards
+        )
+
+    def _name_of(self, key: _Key) -> str:
+        return f"{self._name}.{key[1]}"
 
     def _is_uncopyable(self, tensor: Tensor) -> bool:
         return is_dtensor(tensor) or super()._is_uncopyable(tensor)
@@ -776,8 +833,13 @@ class ModuleAttributes(Attributes):
             now = zip(self._params, seen, strict=True)
             self._trained = {k: flag for k, flag in now if flag != self._first_trained.get(k)}
             self._seen_trained = seen
+        if (names := [*chain.from_iterable(self._tables.values())]) != self._seen_names:
+            now, first = self._read_order().items(), self._first_order
+            self._order = {k: new for k, new in now if _is_permutation(first.get(k, new), new)}
+            self._seen_names = names
         fields = super().read() | {key: metric.read() for key, metric in self.metrics.items()}
-        return fields | {"requires_grad": self._trained} if self._trained else fields
+        further = {"requires_grad": self._trained, _ORDER: self._order}
+        return fields | {field: value for field, value in further.items() if value}
 
     def write(self, values: dict[str, Any]) -> None:
         values = dict(values)
@@ -786,7 +848,16 @@ class ModuleAttributes(Attributes):
         for path, flag in (self._first_trained | values.pop("requires_grad", {})).items():
             if path in self._params and self._params[path].requires_grad != flag:
                 self._params[path].requires_grad_(flag)
+        wanted = self._first_order | values.pop(_ORDER, {})
+        for path, order in self._read_order().items():
+            if _is_permutation(order, wanted.get(path, order)):
+                names = dict(zip(order, table := self._tables[path], strict=True))
+                table.update({names[name]: table.pop(names[name]) for name in wanted[path]})
         super().write(values)
+
+
+def _is_permutation(first: list[str], now: list[str]) -> bool:
+    return first != now and sorted(first) == sorted(set(now))
 
 
 def _all_attributes(owner: Any) -> dict[str, Any]:
@@ -809,12 +880,6 @@ def _is_number(value: Any) -> bool:
     return type(value) in (int, float) or isinstance(value, (Tensor, numpy.number))
 
 
-def as_dict(variables: Any) -> dict[str, Any]:
-    """Return the dictionary behind a result of `vars`, which is a mere view for a class."""
-    found: dict[str, Any] = variables
-    return gc.get_referents(found)[0] if type(variables) is MappingProxyType else found
-
-
 @functools.cache
 def _names_of_ddp() -> frozenset[str]:
     """Return the names that the methods of DDP use, and those that each module has."""
@@ -834,17 +899,6 @@ def _is_bookkeeping(owner: Any, name: str) -> bool:
         is_state = name == "require_forward_param_sync" and next(owner.buffers(), None) is not None
         return name in _names_of_ddp() and not is_state
     return name.startswith("__" if isinstance(owner, type) else _OF_TORCH)
-
-
-def is_class_of_script(kind: type) -> bool:
-    """Return whether a class belongs to the script, and not to a library."""
-    is_foreign = is_of_platform(kind) or is_of_runtime(kind) or is_of_framework(kind.__module__)
-    return not is_foreign and is_script_module(kind.__module__)
-
-
-def _is_flat(value: Any) -> bool:
-    """Return whether a value is an atom or a tuple of atoms, as most settings of modules are."""
-    return ATOMS.issuperset(map(type, value if type(value) is tuple else (value,)))
 
 
 def _has_only_tensors_and_atoms(value: Any) -> bool:

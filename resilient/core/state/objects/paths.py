@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 MAIN = "__main__"
 
-ITEMS, ARRAYS, HANDLES = "[]", "(arrays)", "(handles)"
+ITEMS, ARRAYS, HANDLES, TRAINED = "[]", "(arrays)", "(handles)", "requires_grad"
 """The last part of a field that is no variable."""
 
 

@@ -9,7 +9,6 @@ library that holds one of these, and whatever a library keeps in its own global 
 """
 
 import functools
-import io
 import os
 import random
 import sys
@@ -19,19 +18,23 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from configparser import RawConfigParser
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import islice
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy
 import torch
 from torch import Tensor, nn
+from torch.distributions import Distribution
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.quasirandom import SobolEngine
 from torch.utils.data import Dataset, IterableDataset, Sampler
 
+from resilient.core.builtin_types import DICTS
 from resilient.core.imports import is_of_framework, is_script_module
-from resilient.core.state.objects.attributes import MODELS, as_dict, is_class_of_script
 from resilient.core.state.objects.bytecode import names_in, rebound_by
+from resilient.core.state.objects.left_out import LOGGERS, is_handle
 from resilient.core.state.objects.marks import is_array, is_file_or_constant, size_of
 from resilient.core.state.objects.paths import MAIN
 from resilient.core.state.objects.walk import (
@@ -40,14 +43,19 @@ from resilient.core.state.objects.walk import (
     CONTAINERS,
     FRAMEWORKS,
     MAX_OPENED,
+    MODELS,
+    NUM_SAMPLED,
     PLATFORM,
-    UNREADABLE,
     Classifier,
     Fate,
+    as_dict,
     attributes_of,
+    base_of,
     belongs_to,
     callbacks_of,
+    is_class_of_script,
     is_constant,
+    is_flat,
     is_of_platform,
     length_of,
     names_of_framework,
@@ -74,19 +82,11 @@ _OWN = ("resilient", "resilient_run")
 _CLOSED = (*FRAMEWORKS, *MODELS, "torch._dynamo", "torch.nn.parallel")
 _OPEN_OF_PLATFORM = (
     *(Namespace, SimpleNamespace, UserDict, UserList, ChainMap, RawConfigParser),
-    *(LRScheduler, Dataset, Sampler, torch.amp.GradScaler),
+    *(LRScheduler, Dataset, Sampler, torch.amp.GradScaler, Distribution, SobolEngine),
 )
 """The other objects of Python and torch, such as a profiler, are handles of the process."""
 
-_LOGGERS = (
-    *("aim", "clearml", "comet_ml", "loguru", "mlflow", "neptune", "rich", "swanlab", "tqdm"),
-    *("tensorboard", "tensorboardX", "trackio", "wandb"),
-)
-_WITH_CLOSED_FUNCTIONS = PLATFORM.union(_OWN, _CLOSED, _LOGGERS)
-_WITH_HANDLES = (
-    *("socket", "_socket", "ssl", "threading", "_thread", "queue", "_queue", "subprocess"),
-    *("multiprocessing", "concurrent", "asyncio", "sqlite3", "mmap", "google"),
-)
+_WITH_CLOSED_FUNCTIONS = PLATFORM.union(_OWN, _CLOSED, LOGGERS)
 
 
 @dataclass(eq=False, slots=True)
@@ -98,7 +98,8 @@ class Node:
         holder: the object in which the walk has found it.
         is_of_library: the nearest object around it, or the object itself, has a library's class.
         is_data: it is a part of a dataset.
-        is_sample: it is one of a few elements that stand for a very long container.
+        is_sample: its path does not find it again, because it is in a set, or is one of a few
+            elements that stand for a very long container.
         is_declared: the `state_dict()` of a protected object looks after it.
         variables: the object whose variables can change, if there is one.
         ignored: the names of those that others look after.
@@ -126,6 +127,7 @@ class Roots:
     Attributes:
         variables: of the frames of the script, each after its name.
         namespaces: the global variables of these frames.
+        codes: of these frames.
         inner: what the protected objects hold, but do not restore; each after its path.
         declaring: the protected objects with a `state_dict()`, by name.
         named: other protected objects by name. Only a reference to them can be restored.
@@ -134,6 +136,7 @@ class Roots:
 
     variables: list[tuple[str, Any]] = field(default_factory=list)
     namespaces: list[dict[str, Any]] = field(default_factory=list)
+    codes: list[CodeType] = field(default_factory=list)
     inner: list[tuple[str, Any]] = field(default_factory=list)
     declaring: Mapping[str, Any] = field(default_factory=dict)
     named: Mapping[str, Any] = field(default_factory=dict)
@@ -153,6 +156,7 @@ class Reach:
         self.functions: list[FunctionType] = []
         self._edges: dict[str, Node] = {}  # by the path of a holder and a key
         self._todo: deque[Node] = deque()
+        self._hashing: deque[Node] = deque()  # the sets and dicts that `_add_hashed` has to see
         self._variables_in = functools.cache(_variables_in)
         self._limit = MAX_NODES
         self._classify = roots.classifier.classify
@@ -178,6 +182,10 @@ class Reach:
         self._limit = sys.maxsize
         for name, value in roots.named.items():
             self._add(None, name, value, is_entered=False)
+        self._limit = len(self.nodes) + MAX_NODES
+        while self._hashing:  # these come last, because any other path is a better one
+            self._add_hashed(self._hashing.popleft())
+            self._walk()
         for node in reversed(self.nodes.values()):
             if node.holder is not None:
                 node.holder.num_bytes += node.num_bytes
@@ -268,11 +276,11 @@ class Reach:
     def _is_open(self, value: Any) -> bool:
         """Return whether the attributes of an object are state of the training."""
         kind = type(value)
-        if _is_closed(kind) or issubclass(kind, Optimizer) or belongs_to(kind, _LOGGERS):
+        if _is_closed(kind) or issubclass(kind, Optimizer) or belongs_to(kind, LOGGERS):
             return False
         if any(map(is_class_of_script, kind.__mro__)) or issubclass(kind, _OPEN_OF_PLATFORM):
             return True
-        if is_of_platform(kind) or any(map(_is_handle, attributes_of(value).values())):
+        if is_of_platform(kind) or any(map(is_handle, attributes_of(value).values())):
             return False
         return id(value) not in self._variables_in(str(kind.__module__).partition(".")[0])
 
@@ -297,9 +305,23 @@ class Reach:
         if kind.__dictoffset__:
             node.variables = value
             self._add(None, "", kind)
-        if not issubclass(kind, (set, frozenset)):  # their order differs between processes
+        if issubclass(kind, (*DICTS, set, frozenset)):
+            self._hashing.append(node)
+        if not issubclass(kind, (set, frozenset)):
             for part in self._add_all(node, _keyed_alike(value)):
                 part.is_sample |= length_of(value) > MAX_OPENED
+
+    def _add_hashed(self, node: Node) -> None:
+        """Add the keys of a dict, or the elements of a set. A set has no lasting order."""
+        base, length = base_of(type(node.value)), length_of(node.value)
+        keys = islice(base.__iter__(node.value), NUM_SAMPLED if length > MAX_OPENED else length)
+        parts = [
+            (f"<key {place}>", key)
+            for place, key in enumerate(keys)
+            if not is_flat(key) and self._classify(key).fate not in (Fate.REFERENCE, Fate.ALIAS)
+        ]
+        for part in self._add_all(node, (item for item in parts if id(item[1]) not in self.nodes)):
+            part.is_sample |= length > MAX_OPENED or base in (set, frozenset)
 
     def _enter_object(self, node: Node, attributes: Mapping[str, Any]) -> None:
         kind = type(node.value)
@@ -379,7 +401,7 @@ class Reach:
         node.ignored = attributes.keys()
         if any(map(is_class_of_script, kind.__mro__)) and not _is_closed(kind):
             has_handle = any(
-                _is_handle(part) or hasattr(type(part), "__next__") for part in attributes.values()
+                is_handle(part) or hasattr(type(part), "__next__") for part in attributes.values()
             )
             methods = "state_dict", "tensors", *(["load_state_dict"] if has_handle else [])
             if {"__dict__", "vars"}.isdisjoint(used := _names_used_by(kind, methods)):
@@ -438,22 +460,6 @@ def _is_decorator(value: Any) -> bool:
 def _is_closed(kind: type) -> bool:
     """Return whether a framework keeps its bookkeeping in the objects of a class."""
     return any(belongs_to(base, _CLOSED) for base in kind.__mro__)
-
-
-def serves_process(value: Any) -> bool:
-    """Return whether an object is a logger or a handle, or holds a handle."""
-    if belongs_to(type(value), (*_LOGGERS, "torch.utils.tensorboard", "torch.utils.hooks")):
-        return True
-    if Classifier().classify(value).fate is Fate.PROCESS:
-        return True
-    return any(map(_is_handle, (value, *attributes_of(value).values())))
-
-
-def _is_handle(value: Any) -> bool:
-    kind = type(value)
-    if issubclass(kind, io.IOBase) or belongs_to(kind, _WITH_HANDLES):
-        return True
-    return type(value) not in ATOMS and Classifier().classify(value) == UNREADABLE
 
 
 def _variables_in(package: str) -> set[int]:

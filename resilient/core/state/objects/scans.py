@@ -49,6 +49,7 @@ from resilient.core.state.objects.walk import (
     CONTAINERS,
     GENERATORS,
     attributes_of,
+    base_of,
     belongs_to,
     elements_of,
     has_slots,
@@ -79,13 +80,6 @@ def is_opaque(kind: type) -> bool:
 def is_handled_elsewhere(kind: type) -> bool:
     """Return whether another part of the runtime looks after the objects of a class."""
     return issubclass(kind, (Optimizer, logging.Logger)) or is_of_runtime(kind)
-
-
-def base_of(kind: type) -> Any:
-    """Return the built-in class of a container, whose methods no subclass can change, or None."""
-    if kind in CONTAINERS:
-        return kind
-    return next((base for base in (OrderedDict, *CONTAINERS) if issubclass(kind, base)), None)
 
 
 class ValueScan:

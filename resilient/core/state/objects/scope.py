@@ -9,29 +9,26 @@ Each changed variable or attribute is one field, and so is the content of each c
 The tensors in one container or module share a field. What has changed once stays in all later
 checkpoints, without further comparisons.
 
-A new handle, closure or object of a library cannot be copied. It is *left out*, is never
-overwritten, and the first repeated step shows whether it matters. But it is refused if it replaces
-an object of the setup for good, or would take a list along. So is any other value that cannot be
-copied.
+A new value that cannot be copied is refused, unless left_out.py allows its loss, a library keeps it
+for itself, or the code before the batches makes it again. It is then *left out*, and is never
+overwritten.
 """
 
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from types import CellType, SimpleNamespace
+from types import CellType
 from typing import Any
 
-import numpy
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
 
 from resilient.core.state.encoding import pack
 from resilient.core.state.objects.aliases import Aliases
-from resilient.core.state.objects.attributes import is_class_of_script
+from resilient.core.state.objects.bytecode import names_in
 from resilient.core.state.objects.contents import (
     DELETED,
     Items,
@@ -45,6 +42,7 @@ from resilient.core.state.objects.contents import (
     variables_in,
     write_content,
 )
+from resilient.core.state.objects.left_out import Parts, refusal, serves_process
 from resilient.core.state.objects.marks import (
     MAX_BYTES,
     MAX_ITEMS,
@@ -54,29 +52,35 @@ from resilient.core.state.objects.marks import (
     is_array,
     is_same,
 )
-from resilient.core.state.objects.paths import ARRAYS, HANDLES, ITEMS, MAIN, is_within, shown
+from resilient.core.state.objects.paths import (
+    ARRAYS,
+    HANDLES,
+    ITEMS,
+    MAIN,
+    TRAINED,
+    is_within,
+    shown,
+)
 from resilient.core.state.objects.plain import MAX_SMALL_BYTES
-from resilient.core.state.objects.reach import Node, Reach, Roots, serves_process
+from resilient.core.state.objects.process import ProcessSettings
+from resilient.core.state.objects.reach import Node, Reach, Roots
 from resilient.core.state.objects.values import (
     Converter,
     charged_size,
-    is_generator,
     is_large_result,
-    is_plain_object,
 )
+from resilient.core.state.objects.views import Views
 from resilient.core.state.objects.walk import (
     ATOMS,
-    CONTAINERS,
     MAX_OPENED,
     NUM_SAMPLED,
     UNPROTECTED,
     Fate,
     Ruling,
     elements_of,
-    is_constant,
+    is_class_of_script,
     is_of_platform,
     length_of,
-    walk,
 )
 from resilient.core.torch_private.tensors import is_dtensor
 from resilient.errors import ConfigError
@@ -91,7 +95,6 @@ come first. Of a further container, it compares only the length."""
 MIN_RELEASED_BYTES = 1 << 20
 """From this size on, a scope does not keep an object alive that the script has dropped."""
 
-_OF_PYTHON = OrderedDict, defaultdict, Counter, SimpleNamespace, Tensor, numpy.ndarray
 _UNKNOWN: Any = object()  # stands for a first value that was not kept
 
 
@@ -104,14 +107,24 @@ class Scope:
     Args:
         name: that of the scope among the protected objects.
         handled: the arguments of `job.mark_handled`. These objects are left alone.
+        settings: their dicts are among the roots.
     """
 
-    def __init__(self, name: str, roots: Roots, aliases: Aliases, handled: Collection[str]) -> None:
+    def __init__(
+        self,
+        name: str,
+        roots: Roots,
+        aliases: Aliases,
+        handled: Collection[str],
+        settings: ProcessSettings,
+        views: Views,
+    ) -> None:
         self.reach = reach = Reach(roots)
+        self._settings = settings
         self._name, self._aliases, self._handled = name, aliases, handled
         self._classifier = roots.classifier
         self.converter = converter = Converter(roots.classifier.is_foreign, aliases)
-        converter.learns = False
+        converter.learns, converter.views = False, views
         # A method would form a cycle, which would keep the objects of a dropped scope alive.
         converter.name_of = partial(_path_of, reach, aliases)
         converter.object_named = partial(_object_at, reach, aliases)
@@ -122,6 +135,11 @@ class Scope:
         self._first_variables = {
             one: variables_in(one) for one in nodes if one.variables is not None
         }
+        codes = (*roots.codes, *(function.__code__ for function in reach.functions))
+        values = (value for first in self._first_variables.values() for value in first.values())
+        texts = (it for it in (*values, *(it for _, it in roots.variables)) if type(it) is str)
+        settings.names = frozenset(texts).union(*map(names_in, codes))
+        settings.read()
         holders = (one for one in nodes if one.has_content and not is_array(one.value))
         self._first_items: dict[Node, Items] = {}
         self._lengths: dict[Node, int] = {}
@@ -138,6 +156,8 @@ class Scope:
         self._max_bytes = _equal_share([node.num_bytes for node in self._arrays], MAX_READ_BYTES)
         self._fingerprints = dict(zip(self._arrays, self._read_arrays(), strict=True))
         self._first_arrays = dict(copies_of_small(self._arrays))
+        tensors = (node for node in self._arrays if isinstance(node.value, Tensor))
+        self._first_trained = {it: it.value.requires_grad for it in tensors if it.value.is_leaf}
         of_frames = (reach.nodes.get(id(value)) for _, value in roots.variables)
         self._large_roots = {id(node.value) for node in of_frames if node and _is_large(node)}
         self._names: dict[Node, dict[str, None]] = {}  # the variables that have changed
@@ -162,6 +182,11 @@ class Scope:
         node = self.reach.nodes.get(id(value))
         return node is not None and (node.variables is not None or node.has_content)
 
+    def arrays(self) -> Iterator[tuple[str, Any]]:
+        """Yield the arrays and tensors whose changes are restored, each after its path."""
+        nodes = (node for node in self._fingerprints if not node.is_sample)
+        return ((node.path, node.value) for node in nodes if node.value is not None)
+
     # ------------------------------------------------------------ finding the changes
 
     def _mark_unchanged(self) -> None:
@@ -177,6 +202,7 @@ class Scope:
         return fingerprints([node.value for node in self._arrays], self._max_bytes)
 
     def _find_changes(self, *, in_arrays: bool = True) -> None:
+        self._settings.read()
         for node, length in self._lengths.items():
             if len(node.value) != length:
                 self._contents[node] = None
@@ -215,6 +241,10 @@ class Scope:
             for name in names:
                 if counts(field := f"{node.path}.{name}"):
                     yield field, node, now.get(name, DELETED)
+        for node, first in self._first_trained.items():
+            is_changed = node.value.requires_grad != first and node.value.is_leaf
+            if is_changed and counts(field := f"{node.path}.{TRAINED}"):
+                yield field, node, not first
         for node in self._contents:
             if counts(field := f"{node.path}.{ITEMS}"):
                 yield field, node, node.value if is_array(node.value) else self._items_of(node)
@@ -275,7 +305,7 @@ class Scope:
         """
         fields: dict[str, Any] = {}
         owners: dict[str, Node] = {}
-        self._left_out, self.converter.seen = {}, seen or {}
+        self._left_out, self.converter.seen = {}, {} if seen is None else seen
         for field, node, value in list(self._changes()):
             if node.is_sample:
                 self._refuse_sample(field, node)
@@ -356,44 +386,42 @@ class Scope:
             is_known = id(part) in self.reach.nodes
             return Ruling(Fate.REFERENCE) if is_known else self._classifier.classify(part)
 
-        parts = [*islice(walk("", value, classify, samples=True), MAX_OPENED)]
-        accept = f'If the training does not need it, call job.mark_handled("{shown(field)}")'
-        for _, part, ruling in parts:
+        parts = Parts(value, classify)
+        for part, ruling in parts.all:
             if ruling == UNPROTECTED and (isinstance(part, Optimizer) or [*part.parameters()]):
-                raise ConfigError(
-                    f'the loop has put a new {type(part).__name__} into "{shown(field)}", which a '
-                    f"fault would lose. Create it before job.protect(), and protect it. {accept}"
+                raise refusal(
+                    shown(field),
+                    f"the loop has put a new {type(part).__name__} there. Create it before "
+                    "job.protect(), and protect it",
                 )
-        known = Fate.REFERENCE, Fate.ALIAS
-        others = [it for _, it, ruling in parts if ruling.fate not in known and not _is_own(it)]
-        if any(serves_process(part) or isinstance(part, DataLoader) for part in others):
+        if parts.foreign and parts.serve_process:
             return
-        is_list = field.endswith(ITEMS) and not isinstance(node.value, dict)
-        has_data = is_list and not all(map(callable, others))
-        if not others or has_data or self._replaces_for_good(field, node, value):
-            cause = shown(str(error).removeprefix(f"{self._name}."))
-            raise ConfigError(f'"{shown(field)}" cannot be restored, because {cause}. {accept}')
-
-    def _replaces_for_good(self, field: str, node: Node, value: Any) -> bool:
-        """Return whether a variable has lost a function, a module or a scheduler of the setup."""
         first = self._first_variables.get(node, {}).get(field.rpartition(".")[2])
-        if isinstance(value, LRScheduler) or (callable(first) and callable(value)):
-            # The code before the batches runs again, and a step may renew a closure.
-            is_renewed = field in self._renewed and self._anchored[field] is value
-            code = getattr(value, "__code__", None)
-            is_copy = code is not None and code is getattr(first, "__code__", None)
-            return isinstance(value, LRScheduler) or not (is_renewed or is_copy)
-        return False
+        code = getattr(value, "__code__", None)  # a step may renew a closure
+        is_copy = code is not None and code is getattr(first, "__code__", None)
+        is_lost = parts.have_state or (callable(first) and callable(value) and not is_copy)
+        is_list = field.endswith(ITEMS) and not isinstance(node.value, dict)
+        is_renewed = field in self._renewed and self._anchored[field] is value
+        if (
+            not parts.foreign
+            or isinstance(value, LRScheduler)
+            or (is_list and not all(map(callable, parts.foreign)))
+            or (is_lost and not is_renewed)
+        ):
+            raise refusal(shown(field), shown(str(error).removeprefix(f"{self._name}.")))
 
     def _refuse_sample(self, field: str, node: Node) -> None:
-        """Raise ConfigError, because the walk knows only a few of the objects that may change."""
+        """Raise ConfigError, because a new process could not find the objects that have changed."""
         while node.is_sample and node.holder:
             node = node.holder
         if not (node.is_data or node.is_of_library):
-            raise ConfigError(
-                f'the loop changes the elements of "{shown(node.path)}", which has more than '
-                f"{MAX_OPENED:,} of them: pass it to job.protect(). If the training does not need "
-                f'these changes, call job.mark_handled("{shown(node.path)}")'
+            is_long = length_of(node.value) > MAX_OPENED
+            raise refusal(
+                shown(node.path),
+                f"the loop changes its elements, of which it has more than {MAX_OPENED:,}. Pass it "
+                "to job.protect()"
+                if is_long
+                else "the loop changes its elements, which have no order. Keep them in a list",
             )
         self._dropped.add(field)
 
@@ -434,6 +462,8 @@ class Scope:
                 continue
             if name == ARRAYS:
                 self._write_arrays(value, now.get(field, ()))
+            elif name == TRAINED and node in self._first_trained:
+                node.value.requires_grad_(value)
             elif name == ITEMS and node.has_content and not is_array(node.value):
                 self._write_items(node, value)
                 self._contents[node] = None
@@ -445,6 +475,7 @@ class Scope:
                     self._names.setdefault(node, {})[name] = None
         self._arrays = [node for node in self._arrays if node not in self._contents]
         self._may_release, self.converter.made = True, None
+        self._settings.write()
         return unknown
 
     def _reset(self, field: str, plain: Any) -> None:
@@ -454,6 +485,8 @@ class Scope:
             self._write_arrays({}, plain)
         elif (node := self.reach.find(path)) is None:
             return
+        elif node in self._first_trained:
+            node.value.requires_grad_(self._first_trained[node])
         elif name == ITEMS:
             if isinstance(first := self._first_items.get(node), list):
                 self._write_items(node, first)
@@ -511,7 +544,7 @@ class Scope:
             if key not in alive and (node.num_bytes or is_in_gone):
                 gone[key] = node
         tables = self._first_variables, self._first_items, self._lengths, self._names
-        for table in (*tables, self._contents):
+        for table in (*tables, self._contents, self._first_trained):
             for node in gone.values():
                 table.pop(node, None)
         for node, first in (*self._first_variables.items(), *self._first_items.items()):
@@ -526,7 +559,7 @@ class Scope:
 
 def _path_of(reach: Reach, aliases: Aliases, value: Any) -> str | None:
     node = reach.nodes.get(id(value))
-    if node is None and isinstance(value, nn.Module):
+    if (node is None or node.is_sample) and isinstance(value, nn.Module):
         return aliases.path_of_module(value)
     # Python shares equal tuples, so their identity says nothing.
     is_named = node and not (node.is_declared or node.is_sample or type(value) is tuple)
@@ -547,14 +580,6 @@ def _paths_for(name: str) -> tuple[str, str]:
 
 def _is_large(node: Node) -> bool:
     return node.num_bytes >= MIN_RELEASED_BYTES
-
-
-def _is_own(value: Any) -> bool:
-    """Return whether a value is plain data, or an object of the script that has only attributes."""
-    kind = type(value)
-    if kind in (*ATOMS, *CONTAINERS, *_OF_PYTHON) or is_dtensor(value) or is_generator(value):
-        return True
-    return not is_constant(value) and is_plain_object(value) and is_class_of_script(kind)
 
 
 def _is_watched(node: Node, name: object) -> bool:

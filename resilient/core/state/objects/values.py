@@ -8,8 +8,8 @@ which are called *anchors*. A saved value says whether it is still the object of
 
 A saved state never runs code. It can only create enums, objects of the script's classes, and
 objects from the packages of the classes that were passed to `job.protect`, unless these belong to
-Python, torch or a framework. Their constructors are not called. It can refer to a function of the
-script, and to an operator of torch.
+Python, torch or a framework, and torch's distributions. Their constructors are not called. It can
+refer to a function of the script, and to an operator of torch.
 """
 
 import datetime
@@ -43,6 +43,7 @@ from resilient.core.state.encoding import (
     unpack,
 )
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases, key_of_alias
+from resilient.core.state.objects.views import Place, Views
 from resilient.core.state.objects.walk import (
     ATOMS,
     CONTAINERS,
@@ -72,6 +73,9 @@ MAX_VISITS = 4
 ELEMENT_SIZE, CONTAINER_SIZE, MIN_ARRAY_SIZE = 1 << 6, 1 << 8, 1 << 12
 """The sizes in `charged_size`. Python encodes each part by itself, and copies each tensor."""
 
+SET_UP = "protect"
+"""The anchor with the objects that the setup has made."""
+
 _KIND = "\0kind"  # the key that tags a dict which stands for an object
 _TIMES: dict[str, Any] = {k.__name__: k for k in (datetime.datetime, datetime.date, datetime.time)}
 _BUILTIN_FACTORIES = (None, int, float, list, dict, set, str)
@@ -97,6 +101,7 @@ class Converter:
         seen, made: the first path of each object that `to_plain` has met, by its id, and the object
             that `from_plain` has returned for each path. With these, an object that has several
             paths returns as one. None: it returns as several copies.
+        views: knows the tensors and arrays that share their memory.
 
     Args:
         is_foreign: returns whether an object is restored in another way, as a parameter is.
@@ -117,6 +122,7 @@ class Converter:
         self.link_of: Callable[[Any], str | None] = lambda value: None
         self.seen: dict[int, tuple[str, Any]] | None = None
         self.made: dict[str, Any] | None = None
+        self.views = Views()
         self.object_named: Callable[[str], Any] = lambda name: None
         self._known: dict[str, type] = {"types:SimpleNamespace": SimpleNamespace}
         self._anchors: dict[str, dict[str, Any]] = {}  # the objects by path, for each anchor
@@ -147,6 +153,13 @@ class Converter:
     def allow(self, kind: type) -> None:
         """Let a saved value create objects of a class."""
         self._known[f"{kind.__module__}:{kind.__qualname__}"] = kind
+
+    def arrays(self) -> Iterator[tuple[str, Any, bool]]:
+        """Yield the tensors and arrays of all anchors; see `Views.bases`."""
+        for anchor, found in self._anchors.items():
+            for path, value in found.items():
+                if isinstance(value, (Tensor, numpy.ndarray)) and not self.is_foreign(value):
+                    yield f"{path} at {anchor}", value, anchor == SET_UP
 
     def anchored(self) -> list[tuple[str, Any]]:
         """Return the objects of all anchors, each after its path."""
@@ -199,12 +212,22 @@ class Converter:
         alias = None if is_from_set_up else self._aliases.name_of(value)
         if alias and not f"{path}.".startswith(self._copied):
             return {_KIND: "alias", "name": alias}
-        if anchor is None:
-            return self._content(value, path, depth, is_anchored=False)
-        if self.is_foreign(value):
+        if anchor is not None and self.is_foreign(value):
             return {_KIND: "anchored", "anchor": anchor}
-        content = self._content(value, path, depth, is_anchored=True)
-        return {_KIND: "anchored", "anchor": anchor, "value": content}
+        if type(value) in (Tensor, numpy.ndarray):
+            content = value if anchor == SET_UP else self._plain_array(value)
+        else:
+            content = self._content(value, path, depth, is_anchored=anchor is not None)
+        return {_KIND: "anchored", "anchor": anchor, "value": content} if anchor else content
+
+    def _plain_array(self, array: Any) -> Any:
+        """Return a new tensor or array, with what its content does not show."""
+        plain = array
+        if (place := self.views.places.get(id(array))) is not None:
+            plain = {_KIND: "view", "place": tuple(place), "value": array}
+        if type(array) is Tensor and array.requires_grad and array.is_leaf:
+            return {_KIND: "trained", "grad": array.grad, "value": plain}
+        return plain
 
     def _content(self, value: Any, path: str, depth: int, *, is_anchored: bool) -> Any:
         kind = type(value)
@@ -298,6 +321,12 @@ class Converter:
         if name == "anchored":
             there = self._anchors.get(value["anchor"], {}).get(path)
             return fill(there, saved) if "value" in value else there
+        if name == "view":
+            return self.views.restore(Place(*value["place"]), saved)
+        if name == "trained":
+            trained = saved.detach().requires_grad_()
+            trained.grad = value["grad"]
+            return trained
         if name == "alias":
             return self._aliases.find(value["name"])
         if name == "linked":
@@ -358,7 +387,8 @@ class Converter:
         if not isinstance(found, type) or found.__module__ != module:
             return None
         is_of_script = is_script_module(module) or module.partition(".")[0] in self.packages
-        return found if is_of_script or issubclass(found, Enum) else None
+        is_value = issubclass(found, Enum) or module.startswith("torch.distributions.")
+        return found if is_of_script or is_value else None
 
 
 def _method_of(owner: Any, name: str) -> MethodType | None:
@@ -389,6 +419,8 @@ def fill(there: Any, value: Any) -> Any:
             there[key] = item
     elif isinstance(there, Tensor) and isinstance(value, Tensor) and there.shape == value.shape:
         there.data.copy_(value)
+        if value.requires_grad and there.is_leaf:
+            there.requires_grad_().grad = value.grad
     elif type(there) is not type(value):
         return value
     elif isinstance(there, numpy.ndarray) and there.shape == value.shape:

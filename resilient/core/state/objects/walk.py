@@ -15,6 +15,7 @@ import copy
 import datetime
 import dis
 import functools
+import gc
 import inspect
 import io
 import logging
@@ -24,7 +25,7 @@ import random
 import sys
 import threading
 from argparse import Namespace
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import suppress
@@ -53,6 +54,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from resilient.core.builtin_types import DICTS, FROZEN_DICTS, SENTINELS
+from resilient.core.imports import is_of_framework, is_script_module
 from resilient.core.state.objects.aliases import storage_of
 from resilient.core.torch_private.tensors import (
     local_tensor,
@@ -73,6 +75,8 @@ FRAMEWORKS = (
     *("accelerate", "deepspeed", "megatron"),
 )
 """The packages that keep their own bookkeeping in the modules of a script."""
+
+MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
 
 PLATFORM = sys.stdlib_module_names | {"numpy", "torch"}
 
@@ -100,6 +104,11 @@ OPAQUE = (*CODE, nn.Module, Optimizer, DataLoader, *_OF_A_PROCESS)
 def is_constant(value: Any) -> bool:
     """Return whether an object cannot change, such as a number of Python or numpy, or an enum."""
     return type(value) in ATOMS or issubclass(type(value), _CONSTANTS)
+
+
+def is_flat(value: Any) -> bool:
+    """Return whether a value is an atom or a tuple of atoms, as most settings of modules are."""
+    return ATOMS.issuperset(map(type, value if type(value) is tuple else (value,)))
 
 
 def is_value(value: Any, max_bytes: float = math.inf) -> bool:
@@ -251,6 +260,12 @@ def is_of_platform(kind: type) -> bool:
     return str(kind.__module__).partition(".")[0] in PLATFORM
 
 
+def is_class_of_script(kind: type) -> bool:
+    """Return whether a class belongs to the script, and not to a library."""
+    is_foreign = is_of_platform(kind) or is_of_runtime(kind) or is_of_framework(kind.__module__)
+    return not is_foreign and is_script_module(kind.__module__)
+
+
 def belongs_to(kind: Any, packages: Iterable[str]) -> bool:
     """Return whether one of these packages defines a class or a function."""
     return _is_in(str(getattr(kind, "__module__", "")), tuple(packages))
@@ -334,6 +349,13 @@ def sampled_parts(value: Any) -> Iterable[tuple[str | int, Any]]:
     return [*variables_of(value).items(), *enumerate(some_elements(value, NUM_SAMPLED))]
 
 
+def base_of(kind: type) -> Any:
+    """Return the built-in class of a container, whose methods no subclass can change, or None."""
+    if kind in CONTAINERS:
+        return kind
+    return next((base for base in (OrderedDict, *CONTAINERS) if issubclass(kind, base)), None)
+
+
 def length_of(value: Any) -> int:
     """Return the number of `elements_of`."""
     if issubclass(kind := type(value), numpy.ndarray):
@@ -406,6 +428,12 @@ def variables_of(value: Any) -> dict[str, Any]:
     if issubclass(kind, (type, ModuleType)):
         return {name: part for name, part in found.items() if not str(name).startswith("__")}
     return found
+
+
+def as_dict(variables: Any) -> dict[str, Any]:
+    """Return the dictionary behind a result of `vars`, which is a mere view for a class."""
+    found: dict[str, Any] = variables
+    return gc.get_referents(found)[0] if type(variables) is MappingProxyType else found
 
 
 def has_slots(kind: type) -> bool:

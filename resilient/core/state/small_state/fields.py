@@ -30,7 +30,8 @@ from resilient.core.state.objects.paths import shown
 from resilient.core.state.objects.plain import Fields, StateDict, has_state_dict
 from resilient.core.state.objects.reach import MAX_NODES, Roots, hooks_in, tables_of_hooks
 from resilient.core.state.objects.shard import Shard, shards_in
-from resilient.core.state.objects.values import Converter, is_generator, load, why_too_large
+from resilient.core.state.objects.values import SET_UP, Converter, is_generator, load, why_too_large
+from resilient.core.state.objects.views import Seen
 from resilient.core.state.objects.walk import CODE, Classifier, Fate, Ruling, is_of_runtime, walk
 from resilient.core.state.small_state import gradients, loop_scope
 from resilient.core.state.small_state.buffers import PREFIX, ModuleBuffers
@@ -77,8 +78,6 @@ class ProtectedFields:
         others: Iterable[Any],
         protected: Mapping[str, Any] | None = None,
         optimizers: Collection[ProtectedOptimizer] = (),
-        *,
-        has_mesh: bool = False,
     ) -> None:
         """Begin to watch the modules and the objects that may differ between the ranks.
 
@@ -111,6 +110,9 @@ class ProtectedFields:
         self._objects[gradients.NAME] = self._gradients
         copied = [name for name, fields in self._objects.items() if isinstance(fields, StateDict)]
         self._converter = Converter(classifier.is_foreign, aliases, copied)
+        views = self._converter.views = self.of_script.views
+        views.aliases, views.bases = aliases, self._bases
+        views.skipped = tuple(f"{name}." for name in (*copied, gradients.NAME))
         # A reference to another protected object is no state of the object that has it.
         surroundings = Surroundings(
             classifier.variant(objects.values()),
@@ -118,19 +120,25 @@ class ProtectedFields:
             aliases,
             watch_hooks(modules),
             bool(shards_in(protected)),
-            has_mesh,
+            self.of_script.handled,
         )
         self._attributes = []
         for name, fields in self._objects.items():
             if isinstance(fields, Attributes):
                 fields.begin(name, surroundings)
                 self._attributes += _attributes_in(fields)
-        self.set_anchor("protect")
+        self.set_anchor(SET_UP)
         self.first = self.read()[0]
         self._converter.learns = False
         self._converter.link_of, self._converter.object_named = self.of_script.link_of, self._linked
         self._converter.made, self.of_script.after_begin = self.of_script.made, self._link
         self.of_script.attach(self._roots_in(protected, optimizers), aliases)
+
+    def _bases(self) -> Iterator[tuple[str, Any, bool]]:
+        yield from self._converter.arrays()
+        if (scope := self.of_script.scope) is not None:
+            yield from scope.converter.arrays()
+            yield from ((f"{loop_scope.NAME}.{path}", one, True) for path, one in scope.arrays())
 
     def _linked(self, path: str) -> Any:
         self._has_unlinked |= (found := self.of_script.linked(path)) is None
@@ -169,7 +177,9 @@ class ProtectedFields:
                 params = [param for _, param in parameters_in(value)]  # a shard may derive them
                 restored += params + [param.grad for param in params if param.grad is not None]
         declaring = {name: value for name, value in protected.items() if _declares_state(value)}
-        return Roots([], [], inner, declaring, protected, known.variant(restored))
+        return Roots(
+            inner=inner, declaring=declaring, named=protected, classifier=known.variant(restored)
+        )
 
     def begin_checkpoint(self, step: int) -> None:
         """Prepare for the first read of a step that has ended."""
@@ -180,6 +190,7 @@ class ProtectedFields:
         for attributes in self._attributes:
             attributes.has_committed = True
         self.of_script.made.clear()
+        self.of_script.views.made.clear()
 
     def new_code(self) -> dict[str, Any]:
         """See `Attributes.new_code`."""
@@ -292,18 +303,22 @@ class ProtectedFields:
         """Return all fields, and the large ones as results of `Converter.to_plain`. This waits for
         the device."""
         values: Values = {}
-        plains = {}
+        objects = {}
         self._aliases.follow_buffers()
-        self._converter.seen = seen = dict[int, tuple[str, Any]]()
         for name, fields in self._objects.items():
             if isinstance(fields, ModuleBuffers):
                 values |= {f"{name}.{field}": value for field, value in fields.encoded().items()}
             for field, value in fields.read().items():
-                key = _key_of(name, field)
-                values[key], plains[key] = b"", self._converter.to_plain(value, key)
-        self._converter.seen = None
-        of_script = self.of_script.read(seen)
-        plains |= {f"{loop_scope.NAME}.{field}": plain for field, plain in of_script.items()}
+                values[key := _key_of(name, field)], objects[key] = b"", value
+
+        def convert(seen: Seen) -> dict[str, Any]:
+            self._converter.seen = seen
+            plains = {key: self._converter.to_plain(value, key) for key, value in objects.items()}
+            self._converter.seen = None
+            of_script = self.of_script.read(seen).items()
+            return plains | {f"{loop_scope.NAME}.{field}": plain for field, plain in of_script}
+
+        plains = self.of_script.views.convert(convert)
         for key, data in dump_fields(plains).items():
             # Several records are kept, but a value that has not changed takes its memory once.
             values[key] = old if (old := self._last.get(key)) == data else data
@@ -342,10 +357,10 @@ class ProtectedFields:
             is_same = all(not data or data == current.get(field) for field, data in own.items())
             if is_same and current.keys() <= own.keys() and not fields_in(nodes, name):
                 continue
-            self._has_unlinked = False
+            self._has_unlinked = self.of_script.views.lacks_base = False
             self._write_object(name, own, plains_of(name))
             self._unlinked.pop(name, None)
-            if self._has_unlinked:
+            if self._has_unlinked or self.of_script.views.lacks_base:
                 self._unlinked[name] = own
         # The scope comes last, because a `load_state_dict()` may have changed its objects.
         own = fields_in(values, loop_scope.NAME)

@@ -66,6 +66,9 @@ class Internals(Attributes):
         is_tried = value is self._first.get(key) or _is_small(value)
         return super()._obstacle(key, value) if is_tried else _NOT_SMALL
 
+    def _is_of_script(self, key: _Key) -> bool:
+        return False
+
     def _has_limit(self, key: _Key, value: Any) -> bool:
         return True
 

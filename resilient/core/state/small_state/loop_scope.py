@@ -18,8 +18,10 @@ from torch import Tensor
 
 from resilient.core.state.encoding import pack, unpack
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
+from resilient.core.state.objects.process import ProcessSettings
 from resilient.core.state.objects.reach import Reach, Roots, is_module_of_script
 from resilient.core.state.objects.scope import Scope
+from resilient.core.state.objects.views import Views
 from resilient.core.state.objects.walk import CODE, Fate, Ruling
 
 NAME = "(script)"
@@ -38,6 +40,8 @@ class LoopScope:
         left_out: the objects that a framework or a loader looks after.
         made: the `Converter.made` of the protected objects, which may share new objects with these.
         after_begin: is called when the names of `link_of` have got their objects.
+        views: the shared memory of these objects and of the protected ones.
+        settings: those of the process, which count as such objects.
         depth: the number of frames that lie outside of the train function.
     """
 
@@ -48,6 +52,7 @@ class LoopScope:
         self.left_out: list[object] = []
         self.made: dict[str, Any] = {}
         self.after_begin: Callable[[], None] = lambda: None
+        self.views, self.settings = Views(), ProcessSettings({})
         self.depth = sys.maxsize
         self._roots, self._aliases = Roots(), NO_ALIASES
         self._waiting: dict[str, Any] = {}
@@ -65,7 +70,8 @@ class LoopScope:
             is_final: the setup makes no further object for which a field could wait.
         """
         self.scope = None  # it may have the last references to large objects
-        self.scope = Scope(NAME, self._find_roots(), self._aliases, self.handled)
+        roots = self._find_roots()
+        self.scope = Scope(NAME, roots, self._aliases, self.handled, self.settings, self.views)
         self._is_final = is_final
         self.after_begin()
         self._write(self._waiting, ())
@@ -89,9 +95,8 @@ class LoopScope:
             tensors.append(tensor.detach().clone())
             return str(len(tensors) - 1)
 
-        fields: dict[str, Any] = unpack(
-            pack(self._fields(), NAME, put), lambda k, _: tensors[int(k)]
-        )
+        node = pack(self.views.convert(self._fields), NAME, put)
+        fields: dict[str, Any] = unpack(node, lambda key, _: tensors[int(key)])
         return fields
 
     def undo_begin(self) -> None:
@@ -126,7 +131,8 @@ class LoopScope:
         of_functions = (frame for frame in frames if frame.f_locals is not frame.f_globals)
         variables = [item for frame in of_functions for item in frame.f_locals.items()]
         namespaces = [frame.f_globals for frame in frames]
-        return replace(self._roots, variables=variables, namespaces=namespaces)
+        variables, codes = self.settings.roots + variables, [frame.f_code for frame in frames]
+        return replace(self._roots, variables=variables, namespaces=namespaces, codes=codes)
 
     def restores(self, value: Any) -> bool:
         """Return whether a recovery restores the changes of an object, or of a cell, in place."""

@@ -138,13 +138,11 @@ class RankState:
         generation: int = -1,
         protected: Mapping[str, Any] | None = None,
         optimizers: Collection[ProtectedOptimizer] = (),
-        *,
-        has_mesh: bool = False,
     ) -> None:
         """Take a place in a generation, with these objects; see `ProtectedFields.attach`."""
         self._rank, self._layout, self._generation = rank, layout, generation
         self.next_step = b""
-        self.fields.attach(objects, others, protected, optimizers, has_mesh=has_mesh)
+        self.fields.attach(objects, others, protected, optimizers)
         self._new = {}
 
     def set_of_some(self, names: Collection[str]) -> None:

@@ -156,7 +156,7 @@ class Replicas:
         own = placement.owners if self._context.lone_shard == placement.shard else ()
         others = snapshot.others.items()
         shard_checks.check_others(
-            {key: tensor for key, tensor in others if object_of(key) not in own}
+            {key: tensor for key, tensor in others if object_of(key) not in own}, registry.objects
         )
         if live.num_steps <= FIRST_STEPS:  # optimizers create their state in these steps
             self._say(shard_checks.check_states(registry))

@@ -29,11 +29,15 @@ class Phase(enum.Enum):
     WARM, COLD = 1, 2
 
 
+class OfLibrary(nn.Linear):
+    __module__ = "lightning_bolts.layers"
+
+
 class Rank:
     """A holder with these attributes, and the state of its rank."""
 
     def __init__(self, kind: str, **attributes) -> None:
-        self.holder = nn.Linear(1, 1) if kind == "module" else Meter()
+        self.holder = OfLibrary(1, 1) if kind == "module" else Meter()
         vars(self.holder).update(attributes)
         given = {
             "module": lambda: nn.Sequential(self.holder),
@@ -184,12 +188,20 @@ def test_a_module_of_a_library_keeps_no_large_attribute():
     assert (new.holder.table, new.holder.cached_length, new.holder.count) == (None, 0, 1)
 
 
-def test_a_module_of_the_script_keeps_a_large_attribute_without_a_graph():
+@pytest.mark.parametrize("make", [Scripted, lambda: nn.Linear(1, 1)], ids=["own", "of torch"])
+def test_a_module_of_the_script_keeps_a_large_attribute_without_a_graph(make):
     def change(model):
         model.memory, model.output = torch.ones(1 << 19), model.bias.expand(1 << 19) * 2
 
-    _, new = restored(Scripted, change)
+    _, new = restored(make, change)
     assert new.memory.sum() == 1 << 19 and not hasattr(new, "output")
+
+
+def test_the_parameters_have_the_order_that_pruning_has_left():
+    old, new = restored(
+        lambda: nn.Linear(1, 1), lambda old: prune.remove(prune.identity(old, "weight"), "weight")
+    )
+    assert list(new.state_dict()) == list(old.state_dict()) == ["bias", "weight"]
 
 
 def test_a_function_with_a_name_is_restored():

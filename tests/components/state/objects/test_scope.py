@@ -3,11 +3,13 @@
 import argparse
 import collections
 import datetime
+import fractions
 import functools
 import inspect
 import io
 import itertools
 import operator
+import os
 import random
 import sys
 import types
@@ -20,7 +22,9 @@ from torch import nn
 
 import resilient
 from resilient.core.protocol.model import Version
+from resilient.core.setup import switches
 from resilient.core.state.objects import marks, scope
+from resilient.core.state.objects.process import ProcessSettings
 from resilient.core.state.small_state.rank_state import RankState
 from resilient.errors import ConfigError
 from tests.components.state.test_rank_state import commit, committed
@@ -67,7 +71,7 @@ class Call:
         vars(self).update(objects)
         self.state = RankState(print)
         self.scope = self.state.fields.of_script
-        self.scope.handled = handled
+        self.scope.handled, self.scope.settings = handled, ProcessSettings(switches.of_training())
         others = [self.optimizer, *self.model.parameters()]
         self.state.attach(objects, others, 0, (1,), 0, objects | {"optimizer": self.optimizer})
         self.state.begin()
@@ -158,6 +162,26 @@ def draw(generator):
     return torch.rand(1, generator=generator).item()
 
 
+def lazily(make):
+    """Return a change that creates an array and some views, and then writes through the last."""
+
+    def change(it):
+        it.parts = it.parts or make(it.first)
+        it.parts[-1][0] += 1
+
+    return lambda: types.SimpleNamespace(first=torch.zeros(4), parts=None), change, repr
+
+
+def climb(it):
+    if it.delta is None:
+        it.delta = torch.ones(1, 2, 2, 2).to(memory_format=torch.channels_last).requires_grad_()
+    it.delta.sum().backward()
+
+
+def narrow(it):
+    it.prior = torch.distributions.Normal(0.0, (it.prior.scale if it.prior else 1.0) / 2)
+
+
 NOW = datetime.datetime(2027, 1, 1, 12)
 CHANGES = {  # the first value, a change that is made in each step, and how to read it
     "meter": (Meter, Meter.__call__, repr),
@@ -184,6 +208,20 @@ CHANGES = {  # the first value, a change that is made in each step, and how to r
     "reference": (two_meters, switch, lambda v: (repr(v), v.current is v.all[1])),
     "function": (lambda: {"act": torch.relu}, lambda v: v.update(act=torch.tanh), repr),
     "shared": (lambda: types.SimpleNamespace(all=[], last=None), share, repr),
+    "key": (lambda: {Meter(): 1}, lambda v: next(iter(v))(), repr),
+    "view": lazily(lambda _: [whole := torch.zeros(2, 3), whole[:, 1]]),
+    "base after its view": lazily(lambda _: [(whole := torch.zeros(4))[:2].detach(), whole]),
+    "rows": lazily(lambda _: [whole := numpy.zeros((2, 2)), *whole[::-1]]),
+    "tensor of an array": lazily(lambda _: [whole := numpy.zeros(3), torch.from_numpy(whole[1:])]),
+    "view of the setup": lazily(lambda first: [first[2:]]),
+    "array of the setup": lazily(lambda first: [first.numpy()[1:]]),
+    "trained": (
+        lambda: types.SimpleNamespace(delta=None), climb,
+        lambda v: v.delta is None or (v.delta.grad.tolist(), v.delta.stride()),
+    ),
+    "frozen": (lambda: torch.ones(1), torch.Tensor.requires_grad_, repr),
+    "distribution": (lambda: types.SimpleNamespace(prior=None), narrow, repr),
+    "sobol": (lambda: torch.quasirandom.SobolEngine(1), lambda v: v.draw(), lambda v: v.draw()),
     "module": (teacher, follow, lambda v: (repr(v.state_dict()), v[0].training)),
 }  # fmt: skip
 
@@ -367,6 +405,8 @@ SWITCHES = {
     "rates": lambda it, call: setattr(
         it, "rates", torch.optim.lr_scheduler.StepLR(call.optimizer, 1)
     ),
+    "share": lambda it, call: setattr(it, "share", fractions.Fraction(1, 3)),
+    "tree": lambda it, call: setattr(it, "tree", sys.modules["some_library"].Node()),
     "history": lambda it, call: it.history.append(torch.ones(2).topk(1)),
 }
 
@@ -377,6 +417,85 @@ def test_a_lasting_change_that_cannot_be_copied_is_refused(name):
     SWITCHES[name](call.local.it, call)
     with pytest.raises(ConfigError, match=rf'mark_handled\("it.{name}"\)'):
         call.keys()
+
+
+@pytest.mark.parametrize("holder", ["module", "plain"])
+def test_a_new_object_of_a_library_in_a_protected_one_is_refused(holder, library):
+    def set_up(call):
+        return {"x": Phases() if holder == "plain" else nn.Tanh()}
+
+    call, handled = Call(set_up), Call(set_up, handled={"x.history"})
+    for one in call, handled:
+        vars(one.x).setdefault("history", []).append(library.Node())
+    commit(handled.state, 1)
+    with pytest.raises(ConfigError, match=r'is a Node.*mark_handled\("x.history"\)'):
+        commit(call.state, 1)
+
+
+def test_an_object_of_a_library_may_be_made_before_the_batches(library):
+    call = Call(holding(Phases))
+    call.local.it.tree = library.Node()
+    call.scope.set_anchor("batches")
+    assert not call.keys()
+    call.scope.set_anchor("batches")
+    with pytest.raises(ConfigError, match=r"it\.tree"):
+        call.keys()
+
+
+def test_an_object_in_a_set_needs_another_path():
+    def set_up(call):
+        call.local.all, call.local.lone = {(known := Meter()), Meter()}, {Meter()}
+        call.local.far = [[known]]
+        call.known = known
+
+    (old := Call(set_up)).known()
+    assert Call(set_up, old).known.count == 1
+    next(iter(old.local.lone))()
+    with pytest.raises(ConfigError, match=r'"lone".*Keep them in a list'):
+        old.keys()
+
+
+def test_a_view_may_be_in_another_object_than_its_memory():
+    def set_up(call):
+        call.local.table, call.local.views = torch.zeros(4), []
+        return {"stats": resilient.State(sums=torch.zeros(4))}
+
+    old = Call(set_up)
+    old.stats.new, old.stats.views = torch.zeros(4), [old.local.table[1:], old.model.bias.data[1:]]
+    old.local.views += old.stats.sums[1:], old.stats.new[1:]
+    new = Call(set_up, Call(set_up, old))
+    for view in (*new.stats.views, *new.local.views):
+        view.fill_(7)
+    wholes = new.local.table, new.model.bias, new.stats.sums, new.stats.new
+    assert [(whole[0] == 7, whole[1] == 7) for whole in wholes] == [(False, True)] * 4
+
+
+def test_the_settings_of_the_process_are_restored(monkeypatch):
+    def read():
+        flags = torch.backends.cuda.matmul.allow_tf32, torch.backends.mkldnn.matmul.fp32_precision
+        return torch.get_default_dtype(), *flags, *map(os.environ.get, ("PHASE", "GONE", port))
+
+    def set_up(call):
+        call.local.names = lambda: ("PHASE", "GONE")
+
+    port = f"PORT_{os.getpid()}"  # the script does not have this name
+    monkeypatch.setenv("GONE", "1")
+    first, old = read(), Call(set_up)
+    try:
+        torch.set_default_dtype(torch.float64)
+        torch.backends.cuda.matmul.allow_tf32, os.environ["PHASE"] = True, os.environ.pop("GONE")
+        changed, os.environ[port] = read(), "of a library"
+        snapshot = committed(old.state)
+    finally:
+        os.environ.pop(port, None)
+        old.state.fields.detach(resets=True)
+    assert read() == first
+    new = Call(set_up)
+    try:
+        new.state.restore(snapshot, old.state.records.find(Version(5)))
+        assert read() == changed
+    finally:
+        new.state.fields.detach(resets=True)
 
 
 def test_handled_objects_and_the_flag_of_a_signal_handler_are_left_alone():
@@ -445,7 +564,7 @@ def test_a_change_in_the_elements_of_a_very_long_container_is_refused():
     call = Call(holding(lambda: [Meter() for _ in range(5000)]))
     for meter in call.local.it:
         meter()
-    with pytest.raises(ConfigError, match='"it", which has more than 4,096'):
+    with pytest.raises(ConfigError, match=r'"it".* more than 4,096'):
         call.keys()
 
 

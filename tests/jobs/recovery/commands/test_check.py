@@ -110,7 +110,7 @@ def test_the_table_of_paths(check):
     code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer")
     assert "after 4 steps" in text, text
     assert code == 0 and "model.*.seen copied" in text, text
-    assert "model.*.large left out" in text, text
+    assert "model.*.large copied" in text, text
     assert "model.parameters() by reference" in text and "saver copied" in text
 
 
