@@ -36,6 +36,7 @@ from resilient.core.imports import is_script_module
 from resilient.core.state.objects.plain import Fields
 from resilient.core.state.objects.values import Converter, dump, fill, is_generator, load
 from resilient.core.state.objects.walk import is_of_runtime
+from resilient.core.state.objects.writing import DELETED, set_variable
 from resilient.core.torch_private.tensors import version_of
 from resilient.errors import ConfigError
 
@@ -302,14 +303,8 @@ class VariableWatch:
 
     def put(self, key: str, value: Any) -> None:
         part, name = self.place_of(key)
-        if value is _ABSENT and type(part) is CellType:
-            del part.cell_contents
-        elif type(part) is CellType:
-            part.cell_contents = value
-        elif value is _ABSENT and part is not None:
-            vars(part).pop(name, None)
-        elif part is not None:
-            vars(part)[name] = value
+        if part is not None:
+            set_variable(part, name, DELETED if value is _ABSENT else value)
 
     def generators(self) -> Values:
         """Return the states of the generators. Many transforms may share one of them."""

@@ -35,7 +35,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from types import FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy
@@ -62,6 +62,7 @@ from resilient.core.state.objects.walk import (
     variables_of,
     walk,
 )
+from resilient.core.state.objects.writing import DELETED, set_elements, set_variable
 
 MAX_OPENED_ITEMS, MAX_OPENED_PARTS = 1000, 50_000
 """A container with more objects is data, and so is a variable with more parts at all depths."""
@@ -71,9 +72,6 @@ MAX_COST = 32 << 30
 """The limit for the sum of `ValueScan.cost` in one table, because a recovery waits for it."""
 MIN_WEAK_BYTES = 4 << 20
 """The size of the arrays and tensors in a variable from which they are held only weakly."""
-
-MISSING: Any = object()
-"""Stands for the value of a name that does not exist."""
 
 _GONE: Any = object()  # stands for a value that the script has freed
 
@@ -131,7 +129,7 @@ class Holder:
 
     Attributes:
         path: the expression with which the script reaches it.
-        write: sets one name, or removes it if the value is `MISSING`. None: it is only watched.
+        write: sets one name, or removes it if the value is `DELETED`. None: it is only watched.
         keeps_new_names: whether names that it did not have at first stay.
         is_collector: whether it is a variable's container that was empty at first.
         is_state: whether it must be left alone if its object is protected.
@@ -153,12 +151,12 @@ class Holder:
         """Return the present values of the names that had other ones in an earlier content."""
         now = self.read()
         names = (name for name in since | now if not (self.ignores_private and _is_private(name)))
-        values = ((name, now.get(name, MISSING)) for name in names)
-        return {name: new for name, new in values if not is_same(since.get(name, MISSING), new)}
+        values = ((name, now.get(name, DELETED)) for name in names)
+        return {name: new for name, new in values if not is_same(since.get(name, DELETED), new)}
 
     def set_back(self, names: Iterable[str]) -> None:
         """Write the first values of these names, unless they are gone."""
-        values = {name: _strong(self.first.get(name, MISSING)) for name in names}
+        values = {name: _strong(self.first.get(name, DELETED)) for name in names}
         for name, value in values.items():
             if self.write is not None and value is not _GONE:
                 self.write(name, value)
@@ -408,7 +406,7 @@ class HolderTable:
             self._num_uncopied -= base.__len__(value)
             place.hold(_items_of, None if base in FROZEN else _put_items)
         if kind not in CONTAINERS:
-            place.hold(variables_of, _put_variable)
+            place.hold(variables_of, set_variable)
             further.append((kind.__name__, kind))
         is_record = issubclass(kind, _RECORDS) or dataclasses.is_dataclass(kind)
         place.kind = "record" if is_record else "object"
@@ -460,7 +458,7 @@ class HolderTable:
         place.is_of_other_package = code is not self._function and not packages.owns(code)
         # Compiled code needs the variables that the compiler has added, which can have any name.
         parts = read(code)
-        place.hold(read, _put_variable, dict(parts)).keeps_new_names = is_module
+        place.hold(read, set_variable, dict(parts)).keeps_new_names = is_module
         further = packages.used_by(code)
         if issubclass(kind, type):  # `__init__` may have a list as a default
             parts |= {name: part for name, part in vars(code).items() if type(part) is FunctionType}
@@ -596,26 +594,8 @@ def _named(path: str, values: Content) -> list[tuple[str, Any]]:
 # ---------------------------------------------------------------- reading and writing
 
 
-def put(namespace: dict[str, Any], name: str, value: Any) -> None:
-    """Set a name, or remove it if the value is `MISSING`."""
-    namespace.pop(name, None) if value is MISSING else namespace.update({name: value})
-
-
 def _globals_of(module: Any) -> Content:
     return {name: part for name, part in variables_of(module).items() if str(name)[:2] != "__"}
-
-
-def _put_variable(owner: Any, name: str, value: Any) -> None:
-    """Write one of the names of `variables_of`, without a method that its class could define."""
-    kind = type(owner)
-    base: Any = type if issubclass(kind, type) else object
-    slot = next((vars(above)[name] for above in kind.__mro__ if name in vars(above)), None)
-    if kind is FunctionType and name in (names := owner.__code__.co_freevars):
-        owner, name = owner.__closure__[names.index(name)], "cell_contents"
-    elif base is object and kind is not FunctionType and type(slot) is not MemberDescriptorType:
-        put(object.__getattribute__(owner, "__dict__"), name, value)
-        return
-    base.__delattr__(owner, name) if value is MISSING else base.__setattr__(owner, name, value)
 
 
 def _items_of(container: Any) -> Content:
@@ -629,13 +609,8 @@ def _items_of(container: Any) -> Content:
 
 
 def _put_items(container: Any, name: str, items: tuple[Any, ...]) -> None:
-    base = base_of(type(container))
-    base.clear(container)
-    if issubclass(base, dict):
-        for key, item in zip(items, items[len(items) // 2 :], strict=False):
-            base.__setitem__(container, key, item)
-    else:
-        (base.update if base is set else base.extend)(container, items)
+    pairs = zip(items, items[len(items) // 2 :], strict=False)
+    set_elements(container, pairs if issubclass(type(container), dict) else items)
 
 
 def _structure_of(module: nn.Module) -> Content:

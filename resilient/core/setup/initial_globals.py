@@ -33,7 +33,8 @@ from torch.optim import Optimizer
 from resilient.core.packages import Packages
 from resilient.core.patches import around, patch
 from resilient.core.setup import switches
-from resilient.core.setup.holders import MISSING, Content, Holder, HolderTable, is_same, put
+from resilient.core.setup.holders import Content, Holder, HolderTable, is_same
+from resilient.core.state.objects.writing import DELETED, set_item
 
 OF_PYTHON = frozenset(map(id, (os.environ, sys.argv, sys.path, sys.modules)))
 """The ids of the objects that are no values of the script, even if it has names for them."""
@@ -51,9 +52,9 @@ class _Change(NamedTuple):
 
     def fits(self) -> bool:
         """Return whether the factory would find the same value again."""
-        if self.old is MISSING and self.holder.keeps_new_names:
+        if self.old is DELETED and self.holder.keeps_new_names:
             return True
-        now = self.holder.read().get(self.name, MISSING)
+        now = self.holder.read().get(self.name, DELETED)
         return is_same(now, self.old) or is_same(now, self.new)  # an import has made the change
 
 
@@ -82,7 +83,7 @@ class Effects(NamedTuple):
             if not write.fits():
                 return f"it changes {write.holder.path_of(write.name)}, which has another value now"
         for holder, name, _, new in self.writes:
-            if holder.write and not is_same(holder.read().get(name, MISSING), new):
+            if holder.write and not is_same(holder.read().get(name, DELETED), new):
                 holder.write(name, new)
         return ""
 
@@ -240,7 +241,7 @@ class InitialGlobals:
         of_call = HolderTable(self._packages, known, function=factory).add(roots)
         result = factory()
         writes = [
-            _Change(holder, key, old.get(key, MISSING), new)
+            _Change(holder, key, old.get(key, DELETED), new)
             for holder, old in before.items()
             if not holder.is_collector
             for key, new in holder.changes(old).items()
@@ -292,9 +293,9 @@ class InitialGlobals:
         """Make the changes of an import a part of the first values."""
         for holder, old in before.items():
             for name, new in holder.changes(old).items():
-                if not is_same(old.get(name, MISSING), holder.first.get(name, MISSING)):
+                if not is_same(old.get(name, DELETED), holder.first.get(name, DELETED)):
                     self._stuck = holder.path_of(name)  # the call has changed it, too
-                put(holder.first, name, self._script.weak(new))
+                set_item(holder.first, name, self._script.weak(new))
 
 
 def restored_ids(protected: Mapping[str, Any]) -> set[int]:

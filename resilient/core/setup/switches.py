@@ -20,8 +20,9 @@ import torch
 import torch.utils.deterministic
 
 from resilient.core.packages import CODE_KINDS, Packages, namespace_of
-from resilient.core.setup.holders import MISSING, Content, Holder
+from resilient.core.setup.holders import Content, Holder
 from resilient.core.state.objects.process import Switches
+from resilient.core.state.objects.writing import DELETED
 from resilient.core.torch_private.tensors import all_global_hooks
 
 _ATTRIBUTES = (
@@ -145,14 +146,14 @@ def _switch(path: str, get: Callable[[], Any], put: Callable[[Any], object]) -> 
             # The directory was deleted, or the script has mixed both interfaces for the precision.
             return {}
 
-    return Holder(path, read, lambda name, value: value is MISSING or put(value))
+    return Holder(path, read, lambda name, value: value is DELETED or put(value))
 
 
 def _hook_table(name: str, table: dict[int, Any]) -> Holder:
     """Return the holder of some hooks for all modules or optimizers, which would run twice."""
 
     def write(key: str, hook: Any) -> None:
-        table.pop(int(key), None) if hook is MISSING else table.update({int(key): hook})
+        table.pop(int(key), None) if hook is DELETED else table.update({int(key): hook})
         for number in sorted(table):  # hooks run in the order of their numbers
             table[number] = table.pop(number)
 
@@ -172,7 +173,7 @@ def _attribute(path: str, owner: Any) -> Holder:
 
 
 def _set_variable(name: str, value: str) -> None:
-    os.environ.pop(name, None) if value is MISSING else os.environ.update({name: value})
+    os.environ.pop(name, None) if value is DELETED else os.environ.update({name: value})
 
 
 def _set_arguments(arguments: tuple[str, ...]) -> None:

@@ -13,7 +13,6 @@ import numpy
 import torch
 
 from resilient.core.protocol import startup
-from resilient.core.setup.holders import MISSING
 from resilient.core.state import encoding
 from resilient.errors import ConfigError
 from resilient.ext.trainings.messages import TrainingSettings, place_of_training
@@ -171,8 +170,8 @@ def _is_large(value: Any) -> bool:
     """Return whether a value has more than MAX_BYTES. This copies nothing, and stops early."""
     num_bytes, parts = 0, [iter([value])]
     while parts and num_bytes <= MAX_BYTES:
-        part = next(parts[-1], MISSING)
-        if part is MISSING:
+        part = next(parts[-1], parts)
+        if part is parts:  # this iterator has ended
             parts.pop()
         elif isinstance(part, torch.Tensor | numpy.ndarray):
             num_bytes += part.nbytes

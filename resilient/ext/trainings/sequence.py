@@ -34,9 +34,9 @@ from resilient.core.process.script import preamble
 from resilient.core.protocol import startup
 from resilient.core.protocol.storage import StorageSettings
 from resilient.core.setup import switches
-from resilient.core.setup.holders import MISSING
 from resilient.core.setup.initial_globals import InitialGlobals
 from resilient.core.state import encoding
+from resilient.core.state.objects.writing import DELETED
 from resilient.core.state.small_state.rng import Generators, RandomState
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.trainings import files
@@ -295,7 +295,7 @@ class Trainings:
         for holder in switches.of_process():
             for name, value in switched.get(holder.path, {}).items():
                 assert holder.write is not None
-                holder.write(name, MISSING if value is None else value)
+                holder.write(name, DELETED if value is None else value)
         RandomState().write(result.generators)
         self.num_passed = number
         self._reads.begin(number, is_repeated=True)
@@ -354,7 +354,7 @@ def _with_result(
         raise ConfigError(f"it has changed {path}")
     tensors: dict[str, Any] = {}
     for path, values in switched.items():
-        values.update({name: None for name, value in values.items() if value is MISSING})
+        values.update({name: None for name, value in values.items() if value is DELETED})
         files.pack(values.get(""), path, tensors)
     return msgspec.structs.replace(
         empty,

@@ -1,7 +1,4 @@
-"""Reads and writes the variables, the elements and the memory of one object of a `Scope`.
-
-No code of the object runs, because its class may give an assignment another meaning.
-"""
+"""Reads the elements, and reads and writes the memory, of one object of a `Scope`."""
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
@@ -29,9 +26,7 @@ from resilient.core.state.objects.values import (
 )
 from resilient.core.state.objects.walk import (
     elements_of,
-    has_slots,
     length_of,
-    variables_of,
 )
 from resilient.core.torch_private.tensors import is_dtensor
 from resilient.errors import ConfigError
@@ -39,35 +34,7 @@ from resilient.errors import ConfigError
 MAX_FIRST_BYTES = 16 << 20
 """The size of the small arrays whose first content is kept, so that a change can be undone."""
 
-DELETED = "<resilient.deleted>"
-"""Stands for the value of a variable that does not exist."""
-
 type Items = dict[Any, Any] | list[Any] | Mark
-
-
-def variables_in(node: Node) -> dict[str, Any]:
-    """Return the variables of an object in a new dict."""
-    holder = node.variables
-    return dict(holder) if type(holder) is dict else variables_of(holder)
-
-
-def set_variable(node: Node, name: str, value: Any) -> None:
-    """Assign or delete a variable, without any code of its object."""
-    holder, is_deleted = node.variables, type(value) is str and value == DELETED
-    is_class = isinstance(node.value, type)
-    if is_class or (type(holder) is not dict and has_slots(type(holder))):
-        base: Any = type if is_class else object
-        with suppress(AttributeError, ValueError):  # it is deleted already
-            if is_deleted:
-                base.__delattr__(node.value, name)
-            else:
-                base.__setattr__(node.value, name, value)
-        return
-    table = holder if type(holder) is dict else object.__getattribute__(holder, "__dict__")
-    if is_deleted:
-        dict.pop(table, name, None)
-    else:
-        dict.__setitem__(table, name, value)
 
 
 def dict_of(mapping: Any) -> dict[Any, Any]:

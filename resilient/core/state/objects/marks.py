@@ -66,13 +66,11 @@ class Mark:
         code: the functions and classes at which the walk has ended, and the classes of the parts,
             each after a path, by id.
         has_native: the walk has met objects whose content cannot be read.
-        tensors: each tensor after its path.
     """
 
     def __init__(self, value: Any, classifier: Classifier, path: str = "") -> None:
         self.cost, self.has_native = 0, False
         self.code: dict[int, tuple[str, Any]] = {}
-        self.tensors: list[tuple[str, Tensor]] = []
         self._views: list[Any] = []  # each shows the current elements of a container
         self._plain: list[Any] = []  # objects that have the rest in their `__dict__`
         self._others: list[Any] = []  # objects that only a loop in Python can read
@@ -82,7 +80,7 @@ class Mark:
             if ruling == IS_CODE:
                 self.code[id(part)] = place, part
             elif ruling.is_entered and not is_constant(part):
-                self._add(place, part)
+                self._add(part)
                 self.code[id(type(part))] = place, type(part)
             if self.cost > MAX_COST:
                 break
@@ -93,7 +91,6 @@ class Mark:
         """Return one mark for several that have not changed, without another walk."""
         joint = cls(None, Classifier())
         for mark in marks:
-            joint.tensors += mark.tensors
             joint._views += mark._views
             joint._plain += mark._plain
             joint._others += mark._others
@@ -111,15 +108,13 @@ class Mark:
         mark._elements = mark._read_elements()
         return mark
 
-    def _add(self, path: str, part: Any) -> None:
+    def _add(self, part: Any) -> None:
         if not is_array(part):
             self._add_holder(part)
             self.cost += _OBJECT_COST + _ELEMENT_COST * min(length_of(part), MAX_ITEMS)
         elif not is_file_or_constant(part):
             self._arrays.append(part)
             self.cost += _ARRAY_COST + min(size_of(part), MAX_BYTES)
-            if issubclass(type(part), Tensor):
-                self.tensors.append((path, part))
 
     def _add_holder(self, holder: Any) -> None:
         """Add a container, or an object with attributes."""
@@ -134,7 +129,7 @@ class Mark:
         if kind in (list, set, deque):
             self._views.append(holder)
         elif kind not in CONTAINERS:
-            is_plain = base in (None, dict) and _has_only_a_dict(holder)
+            is_plain = base in (None, dict) and has_only_a_dict(holder)
             (self._plain if is_plain else self._others).append(holder)
 
     def _read_elements(self) -> list[Any]:
@@ -152,7 +147,7 @@ class Mark:
         return self._contents != fingerprints(self._arrays)
 
 
-def _has_only_a_dict(holder: Any) -> bool:
+def has_only_a_dict(holder: Any) -> bool:
     """Return whether `variables_of` returns the `__dict__` of an object."""
     with suppress(AttributeError):
         is_usual = not issubclass(type(holder), (*CODE, numpy.ndarray)) and not has_slots(

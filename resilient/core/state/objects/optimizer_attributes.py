@@ -60,6 +60,7 @@ from resilient.core.state.objects.walk import (
     is_value,
     walk,
 )
+from resilient.core.state.objects.writing import DELETED, set_elements, set_variable
 from resilient.core.state.snapshot import Tensors, local_of, same_bits
 from resilient.core.torch_private.tensors import (
     OPTIMIZER_BOOKKEEPING,
@@ -146,18 +147,15 @@ def _write_item(anchor: Any, key: Any, value: Any) -> None:
     if isinstance(anchor, dict):
         anchor.pop(key, None) if value is _DELETED else anchor.__setitem__(key, value)
     elif isinstance(anchor, (list, deque, set)):
-        anchor.clear()
-        anchor.update(value) if isinstance(anchor, set) else anchor.extend(value)
+        set_elements(anchor, value)
     elif isinstance(anchor, numpy.ndarray):
         anchor[...] = value
     elif is_generator(anchor):
         write_generator(
             anchor, torch.tensor(value, device="cpu") if type(value) is numpy.ndarray else value
         )
-    elif value is not _DELETED:
-        object.__setattr__(anchor, key, value)
-    elif key in attributes_of(anchor):
-        object.__delattr__(anchor, key)
+    else:
+        set_variable(anchor, key, DELETED if value is _DELETED else value)
 
 
 def _content_of(anchor: Any) -> Mapping[Any, Any]:

@@ -14,7 +14,6 @@ for itself, or the code before the batches makes it again. It is then *left out*
 overwritten.
 """
 
-from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -28,9 +27,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.core.state.encoding import pack
 from resilient.core.state.objects.aliases import Aliases
+from resilient.core.state.objects.baseline import Baseline
 from resilient.core.state.objects.bytecode import names_in
 from resilient.core.state.objects.contents import (
-    DELETED,
     Items,
     content_of,
     copies_of_small,
@@ -38,8 +37,6 @@ from resilient.core.state.objects.contents import (
     first_items_of,
     group_of,
     has_other_items,
-    set_variable,
-    variables_in,
     write_content,
 )
 from resilient.core.state.objects.left_out import Parts, refusal, serves_process
@@ -82,6 +79,7 @@ from resilient.core.state.objects.walk import (
     is_of_platform,
     length_of,
 )
+from resilient.core.state.objects.writing import DELETED, set_elements, set_item, set_variable
 from resilient.core.torch_private.tensors import is_dtensor
 from resilient.errors import ConfigError
 
@@ -132,13 +130,10 @@ class Scope:
         for node in nodes:
             self._allow(node)
         self._cells = [node.path for node in nodes if type(node.value) is CellType]
-        self._first_variables = {
-            one: variables_in(one) for one in nodes if one.variables is not None
-        }
+        self._variables = Baseline(self._holders(), _select)
         codes = (*roots.codes, *(function.__code__ for function in reach.functions))
-        values = (value for first in self._first_variables.values() for value in first.values())
-        texts = (it for it in (*values, *(it for _, it in roots.variables)) if type(it) is str)
-        settings.names = frozenset(texts).union(*map(names_in, codes))
+        values = *self._variables.first.values(), *(value for _, value in roots.variables)
+        settings.names = {it for it in values if type(it) is str}.union(*map(names_in, codes))
         settings.read()
         holders = (one for one in nodes if one.has_content and not is_array(one.value))
         self._first_items: dict[Node, Items] = {}
@@ -160,7 +155,6 @@ class Scope:
         self._first_trained = {it: it.value.requires_grad for it in tensors if it.value.is_leaf}
         of_frames = (reach.nodes.get(id(value)) for _, value in roots.variables)
         self._large_roots = {id(node.value) for node in of_frames if node and _is_large(node)}
-        self._names: dict[Node, dict[str, None]] = {}  # the variables that have changed
         self._contents: dict[Node, None] = {}  # the objects whose content has changed
         self._left_out: dict[str, str] = {}  # the fields of the newest `read`, with the reason
         self._dropped: set[str] = set()  # the fields that are left out for good
@@ -168,6 +162,11 @@ class Scope:
         self._renewed: set[str] = set()  # its keys with other values than the time before
         self._may_release = False
         self._mark_unchanged()
+
+    def _holders(self) -> dict[Node, Any]:
+        return {
+            one: one.variables for one in self.reach.nodes.values() if one.variables is not None
+        }
 
     def _allow(self, node: Node) -> None:
         """Let a checkpoint create further objects of the kinds that the setup has made."""
@@ -190,13 +189,9 @@ class Scope:
     # ------------------------------------------------------------ finding the changes
 
     def _mark_unchanged(self) -> None:
-        """Prepare one comparison for all holders that have not changed so far."""
-        self._unchanged = Mark.of_holders(
-            [
-                *(node.variables for node in self._first_variables if node not in self._names),
-                *(node.value for node in self._first_items if node not in self._contents),
-            ]
-        )
+        """Prepare one comparison for all containers that have not changed so far."""
+        unchanged = (node.value for node in self._first_items if node not in self._contents)
+        self._unchanged = Mark.of_holders(unchanged)
 
     def _read_arrays(self) -> list[Any]:
         return fingerprints([node.value for node in self._arrays], self._max_bytes)
@@ -206,20 +201,12 @@ class Scope:
         for node, length in self._lengths.items():
             if len(node.value) != length:
                 self._contents[node] = None
-        if has_changed := self._unchanged.has_changed():
+        if self._unchanged.has_changed():
             for node, first in self._first_items.items():
                 if node not in self._contents and has_other_items(node.value, first):
                     self._contents[node], self._may_release = None, True
-        for node in list(self._first_variables if has_changed else self._names):
-            first, now = self._first_variables[node], variables_in(node)
-            if not (are_same([*first], [*now]) and are_same([*first.values()], [*now.values()])):
-                names = self._names.setdefault(node, {})
-                for name in (*now, *first):
-                    values = first.get(name, DELETED), now.get(name, DELETED)
-                    if name not in names and not is_same(*values) and _is_watched(node, name):
-                        names[name], self._may_release = None, True
-        if has_changed:
             self._mark_unchanged()
+        self._may_release |= self._variables.find_changes()
         if in_arrays:
             for node, now in zip(self._arrays, self._read_arrays(), strict=True):
                 if now is not None and now != self._fingerprints[node]:  # FSDP2 frees memory
@@ -236,11 +223,9 @@ class Scope:
         def counts(field: str) -> bool:
             return field not in self._dropped and not is_within(shown(field), handled)
 
-        for node, names in self._names.items():
-            now = variables_in(node)
-            for name in names:
-                if counts(field := f"{node.path}.{name}"):
-                    yield field, node, now.get(name, DELETED)
+        for node, name in self._variables.changed:
+            if counts(field := f"{node.path}.{name}"):
+                yield field, node, self._variables.value_of((node, name))
         for node, first in self._first_trained.items():
             is_changed = node.value.requires_grad != first and node.value.is_leaf
             if is_changed and counts(field := f"{node.path}.{TRAINED}"):
@@ -396,7 +381,7 @@ class Scope:
                 )
         if parts.foreign and parts.serve_process:
             return
-        first = self._first_variables.get(node, {}).get(field.rpartition(".")[2])
+        first = self._variables.first.get((node, field.rpartition(".")[2]))
         code = getattr(value, "__code__", None)  # a step may renew a closure
         is_copy = code is not None and code is getattr(first, "__code__", None)
         is_lost = parts.have_state or (callable(first) and callable(value) and not is_copy)
@@ -467,12 +452,14 @@ class Scope:
             elif name == ITEMS and node.has_content and not is_array(node.value):
                 self._write_items(node, value)
                 self._contents[node] = None
-            elif node in self._first_variables and name not in (ITEMS, HANDLES):
+            elif node.variables is not None and name not in (ITEMS, HANDLES):
                 # Such a flag may say that a file is open. The script must open it again.
                 handles = fields.get(f"{path}.{HANDLES}", ()) if value is True else ()
-                if all(serves_process(variables_in(node).get(other)) for other in handles):
-                    set_variable(node, name, value)
-                    self._names.setdefault(node, {})[name] = None
+                if all(
+                    serves_process(self._variables.value_of((node, other))) for other in handles
+                ):
+                    _set_variable(node, name, value)
+                    self._variables.changed[node, name] = None
         self._arrays = [node for node in self._arrays if node not in self._contents]
         self._may_release, self.converter.made = True, None
         self._settings.write()
@@ -492,8 +479,8 @@ class Scope:
                 self._write_items(node, first)
             elif isinstance(first, dict):
                 self._write_items(node, {"keys": [], "values": [], "gone": []})
-        elif name != HANDLES and self._first_variables[node].get(name) is not _UNKNOWN:
-            set_variable(node, name, self._first_variables[node].get(name, DELETED))
+        elif name != HANDLES and self._variables.first.get((node, name)) is not _UNKNOWN:
+            _set_variable(node, name, self._variables.first.get((node, name), DELETED))
 
     def _write_arrays(self, contents: Mapping[str, Any], changed: Iterable[str]) -> None:
         for path in (*changed, *contents):
@@ -515,22 +502,19 @@ class Scope:
                 new.pop(find(key), None)
             new.update(zip(map(find, items["keys"]), items["values"], strict=True))
             order = filter(new.__contains__, map(find, items.get("order", ())))
-            base: Any = OrderedDict if isinstance(container, OrderedDict) else dict
-            base.clear(container)
-            for key, value in (dict.fromkeys(order) | new).items():
-                if value is not _UNKNOWN or (value := now.get(key, _UNKNOWN)) is not _UNKNOWN:
-                    base.__setitem__(container, key, value)
+            new = dict.fromkeys(order) | new
+            new |= {k: now.get(k, _UNKNOWN) for k, value in new.items() if value is _UNKNOWN}
+            set_elements(container, (item for item in new.items() if item[1] is not _UNKNOWN))
         elif isinstance(items, list) and not isinstance(container, dict):
-            base = next(base for base in (list, deque, set) if isinstance(container, base))
-            base.clear(container)
-            (set.update if base is set else base.extend)(container, items)
+            set_elements(container, items)
 
     # ------------------------------------------------------------ memory
 
     def may_hold_garbage(self, roots: Roots) -> bool:
         """Return whether the script may have dropped a large object since the last `release`."""
         may_release, self._may_release = self._may_release, False
-        if may_release and any(map(_is_large, (*self._names, *self._contents))):
+        changed = (node for node, _ in self._variables.changed)
+        if may_release and any(map(_is_large, (*changed, *self._contents))):
             return True
         return not self._large_roots.issubset(id(value) for _, value in roots.variables)
 
@@ -543,17 +527,18 @@ class Scope:
             is_in_gone = node.holder is not None and id(node.holder.value) in gone
             if key not in alive and (node.num_bytes or is_in_gone):
                 gone[key] = node
-        tables = self._first_variables, self._first_items, self._lengths, self._names
-        for table in (*tables, self._contents, self._first_trained):
+        for table in self._first_items, self._lengths, self._contents, self._first_trained:
             for node in gone.values():
                 table.pop(node, None)
-        for node, first in (*self._first_variables.items(), *self._first_items.items()):
+        for first in self._variables.first, *self._first_items.values():
             if isinstance(first, dict):
                 first.update({key: _UNKNOWN for key, value in first.items() if id(value) in gone})
-            elif isinstance(first, list) and not gone.keys().isdisjoint(map(id, first)):
+        for node, first in self._first_items.items():
+            if isinstance(first, list) and not gone.keys().isdisjoint(map(id, first)):
                 self._first_items[node] = Mark.of_holders([node.value])
         self._arrays = [node for node in self._arrays if id(node.value) not in gone]
         self.reach.forget(gone.keys())
+        self._variables.follow(self._holders())
         self._mark_unchanged()
 
 
@@ -582,11 +567,20 @@ def _is_large(node: Node) -> bool:
     return node.num_bytes >= MIN_RELEASED_BYTES
 
 
-def _is_watched(node: Node, name: object) -> bool:
-    """Return whether a variable is state. Python adds some to modules and classes."""
-    if not isinstance(name, str) or "." in name or name in node.ignored:
-        return False
-    return not (name.startswith("__") and type(node.variables) is dict)
+def _select(node: Node, variables: dict[str, Any]) -> dict[str, Any]:
+    """Return the variables that are state. Python adds some to modules and classes."""
+    added = ("__",) if type(node.variables) is dict else ()
+    return {
+        name: value
+        for name, value in variables.items()
+        if isinstance(name, str) and "." not in name and name not in node.ignored
+        if not name.startswith(added)
+    }
+
+
+def _set_variable(node: Node, name: str, value: Any) -> None:
+    is_module = type(node.value) is dict
+    (set_item if is_module else set_variable)(node.value, name, value)
 
 
 def _equal_share(sizes: list[int], total: int) -> int:

@@ -18,22 +18,18 @@ from torch.utils.data import DataLoader
 
 from resilient.core.state.encoding import Node, pack, unpack
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
-from resilient.core.state.objects.attributes import (
-    Attributes,
-    ModuleAttributes,
-    Surroundings,
-    fields_of,
-    watch_hooks,
-)
+from resilient.core.state.objects.attributes import Attributes, Surroundings
+from resilient.core.state.objects.module_attributes import ModuleAttributes, watch_hooks
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
 from resilient.core.state.objects.paths import shown
 from resilient.core.state.objects.plain import Fields, StateDict, has_state_dict
+from resilient.core.state.objects.plain_object import fields_of
 from resilient.core.state.objects.reach import MAX_NODES, Roots, hooks_in, tables_of_hooks
 from resilient.core.state.objects.shard import Shard, shards_in
 from resilient.core.state.objects.values import SET_UP, Converter, is_generator, load, why_too_large
 from resilient.core.state.objects.views import Seen
 from resilient.core.state.objects.walk import CODE, Classifier, Fate, Ruling, is_of_runtime, walk
-from resilient.core.state.small_state import gradients, loop_scope
+from resilient.core.state.small_state import format_10, gradients, loop_scope
 from resilient.core.state.small_state.buffers import PREFIX, ModuleBuffers
 from resilient.core.state.small_state.gradients import CarriedGradients
 from resilient.core.state.small_state.loop_scope import LoopScope
@@ -331,12 +327,8 @@ class ProtectedFields:
         Args:
             snapshot: has the large fields. None: they keep their values.
         """
-        values = dict(values)
-        unseen = [(watcher, values.pop(watcher.unseen_key, b"")) for watcher in self._attributes]
-        self._write_fields(values, snapshot)
-        for watcher, data in unseen:
-            if data:
-                watcher.repeat_writes(load(data))
+        with format_10.repeating_writes(values, self._attributes) as others:
+            self._write_fields(others, snapshot)
 
     def _write_fields(self, values: Values, snapshot: StateSnapshot | None) -> None:
         now, _ = self.read()

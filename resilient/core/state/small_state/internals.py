@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
-from resilient.core.state.objects.attributes import Attributes
+from resilient.core.state.objects.attributes import Attributes, Key
 from resilient.core.state.objects.values import is_plain_object
 from resilient.core.state.objects.walk import (
     COPIED,
@@ -22,8 +22,6 @@ from resilient.core.state.objects.walk import (
 
 _MAX_BYTES = 4096  # a larger value is data
 _NOT_SMALL = "it is no small value in host memory"
-
-_Key = tuple[str, str]  # the path of an owner, and the name of its attribute
 
 
 class Internals(Attributes):
@@ -39,7 +37,7 @@ class Internals(Attributes):
         super().__init__(
             {k: owner for k, owner in restored.items() if owner is not None}, frameworks
         )
-        self._written: set[_Key] = set()
+        self._written: set[Key] = set()
 
     def _find_options(self) -> dict[str, Any]:
         """Return the plain objects that have only small values, such as a curriculum."""
@@ -62,17 +60,17 @@ class Internals(Attributes):
     def _ignored_in(self, owner: Any) -> frozenset[str]:
         return frozenset(k for k, value in attributes_of(owner).items() if not _is_small(value))
 
-    def _obstacle(self, key: _Key, value: Any) -> str:
+    def _obstacle(self, key: Key, value: Any) -> str:
         is_tried = value is self._first.get(key) or _is_small(value)
         return super()._obstacle(key, value) if is_tried else _NOT_SMALL
 
-    def _is_of_script(self, key: _Key) -> bool:
+    def _is_of_script(self, key: Key) -> bool:
         return False
 
-    def _has_limit(self, key: _Key, value: Any) -> bool:
+    def _has_limit(self, key: Key, value: Any) -> bool:
         return True
 
-    def _flags_in(self, values: Mapping[_Key, Any], incomplete: set[str]) -> list[_Key]:
+    def _flags_in(self, values: Mapping[Key, Any], incomplete: set[str]) -> list[Key]:
         replaced = {k[0] for k, first in self._data_ids.items() if id(self._value_of(k)) != first}
         return super()._flags_in(values, incomplete | replaced)
 
