@@ -157,6 +157,7 @@ def test_an_unmodified_script_that_loses_its_leader(launcher, etcd, tmp_path, we
     other.signal(signal.SIGTERM)
     other.wait()
     wait_for_commands(launcher)
+    assert [len(webhook.of(event)) for event in ("new leader", "waiting", "end")] == [1, 1, 1]
 
 
 @pytest.mark.slow
