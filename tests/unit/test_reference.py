@@ -48,6 +48,12 @@ def test_every_exit_code_and_injected_fault_is_explained() -> None:
     assert [word for word in (*KINDS, *POINTS) if f"`{word}`" not in injection] == []
 
 
+def test_a_newcomer_can_finish_the_manual() -> None:
+    pages = [its for its in DOCS.rglob("*.md") if its.parent.name not in ("reference", "internals")]
+    num_words = sum(len(page.read_text().split()) for page in (*pages, DOCS.parent / "README.md"))
+    assert pages and num_words <= 30_000
+
+
 @pytest.mark.slow
 def test_the_messages_that_troubleshooting_quotes_exist() -> None:
     paths = [*(DOCS.parent / "resilient").rglob("*.py"), *(DOCS.parent / "launcher").rglob("*.py")]
