@@ -164,7 +164,8 @@ class IncidentService(AgentService):
     def _tell(self, event: str, text: str, fields: dict[str, Any]) -> None:
         # Neither the job's id nor a path of its logs is told, because the id may let others join.
         script, node = self._options.launch.target.rpartition("/")[2], self._options.node
-        notice = {"text": one_line(f"{script}: {text} (sent by {node})"), "event": event}
+        text = one_line(f"{script}: {text} (sent by {node})")
+        notice: dict[str, Any] = {"text": text, "event": event}
         notice |= {"script": script, "node": node, "unix_s": time.time(), **fields}
         self._running = [one for one in self._running if not one.done()]
         self._running.append(in_thread(self._run, json.dumps(notice, indent=2) + "\n"))

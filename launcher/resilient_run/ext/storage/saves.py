@@ -7,15 +7,14 @@ The leader has no part in this, and the training does not pause.
 """
 
 import asyncio
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 
 from msgspec import Struct
 
 from resilient.core.protocol.storage import CheckpointOptions, SaveEnded, SaveWanted
-from resilient.core.state.disk.checkpoint_catalog import checkpoints_in
-from resilient.core.state.disk.checkpoint_files import HIDDEN
-from resilient.errors import CheckpointError
 from resilient_run.core.agent.context import AgentContext
 from resilient_run.core.agent.control import ControlReply, Respond, SaveCommand
 from resilient_run.core.threads import in_thread
@@ -112,11 +111,13 @@ class SaveRequests:
 
     def _complete(self, step: int) -> str:
         """Return the name of the newest complete checkpoint from this step on, or ""."""
-        with suppress(CheckpointError):
-            for folder in checkpoints_in(self._place):
-                if folder.step < step:
-                    break
-                is_final = not folder.place.name.startswith(HIDDEN)  # or its writer renames it
-                if is_final and folder.index_if_complete():
-                    return folder.place.name
+        finder = [sys.executable, "-m", "resilient_run.ext.storage.finder"]
+        with suppress(OSError, subprocess.TimeoutExpired):
+            return subprocess.run(
+                [*finder, str(self._place), str(step)],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                timeout=TIMEOUT_S,
+            ).stdout.strip()
         return ""
