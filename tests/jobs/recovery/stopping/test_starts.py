@@ -16,6 +16,7 @@ from resilient.core.state.disk.checkpoint_catalog import complete_versions, step
 from resilient.core.state.disk.checkpoint_files import INDEX, record_name
 from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import (
+    GATE,
     Launch,
     Run,
     assert_same_state,
@@ -273,7 +274,9 @@ def test_a_stop_writes_the_memory_checkpoint_if_the_ranks_die(launch, unbroken, 
     job.wait_until(lambda: job.process.events("DrainRequested"), "the agent is asked to stop")
     kill_at_once(job, 0, 1)
     run = job.wait()
-    assert run.code == 74 and len(steps := steps_in(directory)) == 1, run.text()
+    assert len(steps := steps_in(directory)) == 1, run.text()
+    # A slow step gets a checkpoint outside of the interval, and then the stop loses nothing.
+    assert run.code == (75 if steps[0] == GATE else 74), run.text()
     run = launch(*options, num_ranks=2).wait()
     assert run.code == 0 and run.plans()[0].resume_point.step == steps[0] > 0, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
