@@ -196,7 +196,7 @@ class Classifier:
         self._ids.clear()
         self._ids.update(map(id, objects))
         self._storages.clear()
-        self._storages.update(filter(None, map(storage_of, objects)))
+        self._storages.update(filter(None, map(storage_of, map(local_tensor, objects))))
 
     def variant(self, protected: Iterable[Any] = (), frameworks: Iterable[str] = ()) -> Classifier:
         """Return a classifier that knows further protected objects, or further frameworks."""
