@@ -22,7 +22,8 @@ def restored(loaded, oldest_step: int, directory: str = "") -> RollBacks:
     skipped = SimpleNamespace(
         steps=joined_steps(NanPrecautions.of(point.precautions).skipped_from(20), loaded)
     )
-    copies = SimpleNamespace(steps=lambda: [oldest_step])
+    memory = SimpleNamespace(labels=lambda: [SimpleNamespace(step=oldest_step)])
+    copies = SimpleNamespace(memory=memory)
     protected = SimpleNamespace(extensions={SkippedSteps: skipped}, memory_checkpoints=copies)
     return RollBacks(protected, None, directory, point)
 
