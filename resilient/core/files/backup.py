@@ -154,6 +154,9 @@ def read_backup(place: Place, restored: Version) -> tuple[list[Change], list[Los
         for read in segment.reads:
             if read.version >= restored:
                 content = segment.contents.get(read.path, {}).get(read.stamp.modified_ns)
+                other = reads.get((read.path, read.version))
+                if content is None and other is not None and other.read.stamp == read.stamp:
+                    continue  # only the rank that has written a private file stores its content
                 reads[read.path, read.version] = LostRead(replace(read, found=None), content)
     # The inode does not count, because a new start may have a copy of the files.
     times = {path: stamp_of(path).modified_ns for path in {path for path, _ in reads}}

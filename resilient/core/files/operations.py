@@ -70,7 +70,8 @@ _EVENTS = frozenset(
     {"open", "os.link", "os.symlink", "os.mkdir", "os.rename", "shutil.move"}
     | {"os.remove", "os.rmdir", "shutil.rmtree", "os.utime", "os.kill"}
 )
-_SYSTEM_DIRECTORIES = "/dev/", "/proc/", "/sys/"
+_SYSTEM_DIRECTORIES = "/dev/", "/proc/", "/sys/", "/run/secrets/", "/var/run/secrets/"
+"""A container gets its credentials in the last two. A repeated step needs the present ones."""
 _CACHES = "/__pycache__", "/.cache/"
 _COMPILERS = (
     *("torch._dynamo.convert_frame", "torch._inductor", "torch.utils.cpp_extension", "triton"),

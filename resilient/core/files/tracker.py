@@ -28,6 +28,7 @@ import math
 import os
 import shlex
 import shutil
+import stat
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -311,7 +312,9 @@ class FileTracker:
         self._want_checkpoint(("read", is_text), is_routine=is_text)
         self.known.note_read(path)
         if (read := self._reads.add(path, stamp, version)) and self.backup is not None:
-            self.backup.add_read(read, self._reads.find(path, version))
+            # The private file of another program may have credentials, which must stay on the node.
+            may_leave = path in self._journal.changes or os.stat(path).st_mode & stat.S_IROTH
+            self.backup.add_read(read, self._reads.find(path, version) if may_leave else None)
 
     def _copy(self, path: str, stamp: Stamp, version: Version) -> str | None:
         """Return a file with the content that a path has had at this version, or None."""

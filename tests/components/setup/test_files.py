@@ -275,6 +275,26 @@ def test_a_new_node_refuses_a_large_file_of_another_process(backed_up, no_copies
     assert list(map(int, seen)) == [0, 0, 20, 20]
 
 
+def test_the_backup_lacks_the_content_of_another_program_s_private_file(backed_up, tmp_path):
+    def write(name: str) -> None:
+        Path(name).write_text(f"content of {name}")
+        os.chmod(name, 0o600)
+
+    write("own")
+    in_thread(lambda: write("token"))
+    backed_up.run(range(1), lambda _: [Path(name).read_text() for name in ("own", "token")])
+    other_rank = backup.Backup(backed_up.backup.put, 1)
+    own = str(Path("own").absolute())
+    other_rank.add_read(reads.Read(own, Version(0), notify(journal.stamp_of, own), False), None)
+    other_rank.close()
+    backed_up.tracker.close()
+    assert all(b"content of token" not in it.read_bytes() for it in tmp_path.glob("backup/*"))
+    os.remove("own"), os.remove("token")
+    _, lost = backup.read_backup(backed_up.backup, Version(0))
+    contents = {Path(one.read.path).name: one.content for one in lost}
+    assert contents == {"own": b"content of own", "token": None}
+
+
 @pytest.mark.parametrize("first", [0, 250])
 def test_a_new_node_knows_which_files_the_lost_steps_have_created_and_deleted(backed_up, first):
     def body(step: int) -> None:
