@@ -203,7 +203,7 @@ NO_PATCHES = {
     "internals.py: _listeners[id(owner)]",
     "batch_hooks.py: self._epochs.shown_step",
     *("scope.py: converter.name_of", "scope.py: converter.object_named"),
-    "protect.py: self.fields.step",
+    *("protect.py: self.fields.step", "fields.py: views.bases"),
     *("fields.py: self._converter.link_of", "fields.py: self._converter.object_named"),
     *("fields.py: self._converter.made", "fields.py: self.of_script.after_begin"),
     *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),

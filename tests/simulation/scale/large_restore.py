@@ -67,7 +67,7 @@ class LargeRestore:
         self._reports = messages_to_first([self._report(rank) for rank in ranks])
         self._offers = messages_to_first([self._offer(rank) for rank in ranks])
         self._checkpoints = messages_to_first([self._in_memory(rank) for rank in ranks])
-        memory: Any = SimpleNamespace(checkpoints=list, images=lambda slots: [])
+        memory: Any = SimpleNamespace(checkpoints=list, labels=list, images=lambda slots: [])
         self._memory = MemoryCheckpoints(memory, AUTOMATIC, print)
         self._context = RankContext(None, print, self._memory, None)  # type: ignore[arg-type]
 
