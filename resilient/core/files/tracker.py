@@ -537,7 +537,7 @@ class FileTracker:
         self._add(Change(path, kind, version, created, abandoned, is_unconfirmed=is_unconfirmed))
         if is_unconfirmed:
             self._unconfirmed.append(self._journal.changes[path])
-        if kind is Kind.WRITTEN and not exists:
+        if kind in (Kind.WRITTEN, Kind.LINKED) and not exists:
             self._created = {path: notes.present_calls()}
             self._watch_exits()
 

@@ -606,6 +606,14 @@ def raise_after_note(is_due: bool) -> None:
     raise KeyError
 
 
+def raise_after_link(is_due: bool) -> None:
+    try:
+        os.symlink(".", "file")
+    except FileExistsError:
+        return
+    raise KeyError
+
+
 def kill_after_mark(is_due: bool) -> None:
     if not os.path.exists("file"):
         Path("file").touch()
@@ -628,7 +636,7 @@ def fail_after_mark(is_due: bool) -> None:
     {}["key"]
 
 
-NOTES = kill_after_note, kill_if_first, raise_after_note
+NOTES = kill_after_note, kill_if_first, raise_after_note, raise_after_link
 MARKS = kill_after_mark, kill_in_helper_after_mark, check_after_mark, fail_after_mark
 
 
