@@ -59,7 +59,9 @@ class Curve:
         points, newest = [], 0
         for step, generation, values in sorted(self._kept.values(), key=lambda one: one[0]):
             if (start := generation // _GENERATIONS_PER_START) >= newest:
-                points.append((step, sum(values) / len(values)))
+                # The sum of a diverging value may overflow, and JSON has no infinity.
+                mean = min(max(sum(values) / len(values), min(values)), max(values))
+                points.append((step, mean))
                 newest = start
         return points
 

@@ -74,6 +74,13 @@ def test_a_long_curve_is_thinned_out_evenly(monkeypatch: pytest.MonkeyPatch) -> 
     assert 5 <= len(curves[0]) <= 10 and max(gaps) - min(gaps) <= 10
 
 
+def test_the_mean_of_huge_values_is_finite() -> None:
+    curve = Curve("loss")
+    for step, value in [(0, 1e308), (1, -1e308)] * 2:
+        curve.add(step, 0, {"loss": value})
+    assert curve.points() == [(0, 1e308), (1, -1e308)]
+
+
 def test_a_value_that_was_not_logged_is_refused(job: Job, tmp_path: Path, capsys) -> None:
     page = tmp_path / "page.html"
     assert main(["report", str(tmp_path), "--html", str(page), "--metric", "los"]) == 2
