@@ -136,15 +136,20 @@ def _incident_command(text: str) -> tuple[str, ...]:
     """
     if shutil.which(whole := os.path.expanduser(text.strip())):  # its path may contain spaces
         return (whole,)
+    text = re.sub(r"\\\r?\n", "", text)  # a command over several lines
     try:
         program, *arguments = map(os.path.expanduser, shlex.split(text))
     except ValueError:
         raise ConfigError("--on-incident: a quote is not closed") from None
-    unquoted = re.sub(r"\\.|'[^']*'|\"(?:\\.|[^\"\\])*\"", "_", text)
-    if found := re.search(r"[|<>;`]|&(?=\s|&|$)|\$[\w{(]|^\s*\w+=", unquoted):
+    quoted = r"\\.|'[^']*'|\"(?:\\.|[^\"\\])*\""
+    unquoted = re.sub(quoted, "_", text)
+    # A shell would also expand a variable in double quotes, unless the text is for `sh -c`.
+    expanded = re.sub(rf"\s-\w*c\s+(?:{quoted})|(\"(?:\\.|[^\"\\])*\")|{quoted}", r"\1", text)
+    found = re.search(r"[|<>;`]|&(?=\s|&|$)|^\s*\w+=", unquoted)
+    if found := found or re.search(r"(?<!\\)\$(?=[\w{(])", expanded):
         raise ConfigError(
             f"--on-incident runs no shell, so {found[0].strip()} would have no effect: write "
-            "sh -c '...' or a script, or put it in quotes if it is a part of an argument"
+            "sh -c '...' or a script, or put it in single quotes if it is meant literally"
         )
     if "://" in program:
         raise ConfigError("--on-incident takes a command, such as curl --data-binary @- URL")

@@ -57,6 +57,7 @@ def test_a_command_is_split_as_in_a_shell(home):
         (str(program), ()),
         ("~/my tools/it's\r", ()),
         (r""" "~/my tools/it's" -s 'a | $b' c\ d "\"e;" """, ("-s", "a | $b", "c d", '"e;')),
+        (f'"{program}" \\\n  -lc "cat $FILE"', ("-lc", "cat $FILE")),
         (f'"{program}" http://localhost/?a=1&b=2#c', ("http://localhost/?a=1&b=2#c",)),
     ]:
         assert read("--on-incident", text).on_incident == (str(program), *arguments)
@@ -71,6 +72,7 @@ def test_a_command_is_split_as_in_a_shell(home):
         ("http://localhost/secret", "takes a command"),
         *((f"cat secret {sign} cat", "no shell") for sign in ("|", ">", ";", "&&", "$HOOK")),
         ("TOKEN=secret cat", "no shell"),
+        ("""cat -H "it's secret: $TOKEN" 'a' """, "no shell"),
     ],
 )
 def test_a_command_that_cannot_work_is_refused_without_its_secret(text, cause):
