@@ -61,16 +61,8 @@ class IncidentService(AgentService):
     # ------------------------------------------------------------ while the job runs
 
     def on_effect(self, effect: object) -> None:
-        if not isinstance(effect, nm.Lead):
-            return
-        self._led_since_s, self._told = time.monotonic(), set()
-        # The new leader of an unmodified script inherits no plan, so its report misses this loss.
-        plans, contacts = self._agent.state.plans, self._agent.network.contacts
-        has_heard = contacts.leader in (None, self._options.node)
-        gone = contacts.former_leader if has_heard else contacts.leader
-        if plans.newest is not None and plans.published is None and gone:
-            why = f"node {gone}, which led the job, has left it or was lost"
-            self._tell("new leader", why, {"reason": why})
+        if isinstance(effect, nm.Lead):
+            self._led_since_s, self._told = time.monotonic(), set()
 
     def on_leader_decision(
         self, before: JobState, event: ev.Event, decision: Decision, now_s: float
@@ -78,7 +70,7 @@ class IncidentService(AgentService):
         self._has_news = True
 
     def poll(self) -> None:
-        # Even if a new leader has no plan, its node knows the last one.
+        # The leader has no plan between two attempts of an unmodified script, but its node has.
         job, plan = self._agent.leadership.job, self._agent.state.plans.newest
         if job is None or plan is None or self._agent.pump.is_done:
             return  # each job on several nodes waits for them at its start

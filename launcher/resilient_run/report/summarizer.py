@@ -359,6 +359,8 @@ class Summarizer:
             self.gaps.append((f"the journal of {who} that led until ", now_s, lost))
         if plan is not None and (is_first or self.generation < plan.generation):
             self._enter(plan, now_s)
+        if (script := inputs.script_plan) is not None and is_first and script.plan != self.plan:
+            self._launch(script.plan, now_s)
         self.machines.present = set()
         archive = inputs.published.archive if inputs.published else None
         announced = features.update_history.AnnouncedUpdates.of(inputs).announced or ()

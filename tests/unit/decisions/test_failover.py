@@ -346,6 +346,60 @@ def test_that_the_script_is_managed_is_told_by_the_inventories() -> None:
     assert job.exited("w0", 0) == ["start w3 n0/0"]  # else: the script has ended well, all done
 
 
+def unmodified_script(max_restarts: int) -> Job:
+    """Return a job with ranks on n0 and n1, whose leader n0 has not heard of a train function."""
+    job = Job(replace(CONFIG, min_nodes=2, max_nodes=2, max_restarts=max_restarts))
+    for node in ("n0", "n1", "n2"):
+        job.arrive(node)
+    job.elect("n0")
+    for node in ("n0", "n1", "n2"):
+        job.joined(node)
+    return job
+
+
+@pytest.mark.parametrize("max_restarts", [0, 1])
+@pytest.mark.parametrize("has_failed", [False, True])
+@pytest.mark.parametrize("returns", [False, True])
+def test_an_unmodified_script_ends_with_its_leader(max_restarts, has_failed, returns) -> None:
+    job = unmodified_script(max_restarts)
+    job.state = None
+    job.gone("n0")
+    if has_failed:  # a collective of gloo notices the loss
+        job.exited("w1@n1", 1)
+    if returns:
+        job.arrive("n0")
+    job.elect("n1")
+    if returns:
+        job.joined("n0")
+    job.joined("n2")
+    job.joined("n1", *["w1@n1/0:starting"] * (not has_failed))
+    if not has_failed:
+        assert job.core.phase is Phase.STOPPING and job.core.next_number == 2
+        job.exited("w1@n1", -15)
+    if max_restarts:
+        assert job.core.root_cause.worker == parse_worker("w0")
+        assert job.core.plan.generation == 1
+        assert [member.worker.number for member in job.core.plan.members] == [2, 3]
+    else:
+        end = job.written[-1]
+        assert (end.outcome, end.cause.worker) == (Outcome.SCRIPT_FAILED, parse_worker("w0"))
+
+
+@pytest.mark.parametrize("is_managed", [False, True])
+def test_a_script_that_has_lost_no_rank_goes_on_under_a_new_leader(is_managed: bool) -> None:
+    job = unmodified_script(0)
+    job.gone("n2")
+    job.elect("n1")
+    assert job.joined("n0", "w0/0:starting") + job.joined("n1", "w1@n1/0:starting") == []
+    if is_managed:
+        job.ready("w0")
+        assert any(line.startswith("publish 0: 0=w0 1=w1@n1") for line in job.ready("w1@n1"))
+    else:
+        job.exited("w0", 0)
+        job.exited("w1@n1", 0)
+        assert job.written[-1].outcome is Outcome.DONE
+
+
 def test_a_start_from_nothing_waits_for_those_who_may_have_made_steps() -> None:
     """Nobody of the last generation is there, and its archive is from before its first step."""
     job = training()

@@ -145,19 +145,29 @@ def test_an_unmodified_script_that_keeps_failing(launcher, webhook):
 
 @pytest.mark.slow
 def test_an_unmodified_script_that_loses_its_leader(launcher, etcd, tmp_path, webhook):
-    script = launcher.script("import signal; print('runs', flush=True); signal.pause()")
+    # Like a rank in a collective of NCCL, the survivor does not notice the loss.
+    script = launcher.script(
+        "import os, signal; print('runs', os.environ['TORCHELASTIC_RESTART_COUNT'], flush=True); "
+        "signal.pause()"
+    )
     options = "--nnodes=2:2", "--max-restarts=1", webhook.option
     job = Nodes(launcher, etcd.endpoint, tmp_path / "out", script=script, options=options)
     agents = job.start(), job.start()
     for agent in agents:
-        agent.wait_line("runs")
+        agent.wait_line("runs 0")
     other, leader = sorted(agents, key=lambda agent: "leads" in agent.stderr)
     job.kill(leader)
     wait_until(lambda: webhook.of("waiting"), "the job waits", job.seen)
-    other.signal(signal.SIGTERM)
-    other.wait()
+    agents = other, job.start()
+    for agent in agents:
+        agent.wait_line("runs 1")
+    for agent in agents:
+        agent.signal(signal.SIGTERM)
+    for agent in agents:
+        agent.wait()
     wait_for_commands(launcher)
-    assert [len(webhook.of(event)) for event in ("new leader", "waiting", "end")] == [1, 1, 1]
+    assert [len(webhook.of(event)) for event in ("incident", "waiting", "end")] == [1, 1, 1]
+    assert webhook.of("incident")[0]["standstills"][0]["causes"][0]["kind"] == "node lost"
 
 
 @pytest.mark.slow

@@ -77,6 +77,7 @@ class LeaderState(Struct, frozen=True):
         dead: nodes of the last plan whose processes are known to be gone, with their incarnation.
         leads: the changes have confirmed the election.
         published: the last plan, of this leader or of an older one.
+        announced: the last plan with which an older leader has started the script.
         newest_worker: the highest number of a worker that an older leader has started since the
             last plan.
         managed: an older leader knows that the script has a train function.
@@ -108,6 +109,7 @@ class LeaderState(Struct, frozen=True):
     dead: Mapping[str, int] = {}
     leads: bool = False
     published: ch.Published | None = None
+    announced: failover.Announced | None = None
     newest_worker: int = -1
     managed: bool = False
     ended: tuple[Outcome, str] | None = None
@@ -512,6 +514,8 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
     for effect in change.effects:
         if isinstance(effect, ev.StartWorker):
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
+        elif isinstance(effect, ev.AnnouncePlan):
+            turn.set(announced=failover.Announced(effect.plan, change.incarnations))
         elif isinstance(effect, ev.AnswerRelease):
             turn.set(answers=(*turn.state.answers, effect))
         elif isinstance(effect, ev.Release) and not effect.by_command:
@@ -622,6 +626,7 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
         state.scripts_go_on,
         answers=state.answers,
         released=state.released,
+        announced_plan=None if state.published else state.announced,
         extras=extras(*filter(None, inherited)),
     )
     resumed = failover.resume(state.config, inputs, turn.now_s)

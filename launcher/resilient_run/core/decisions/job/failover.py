@@ -6,6 +6,9 @@ each plan, as its *archive*. All other facts are reported again by every node. I
 over while the job trains, it sees that all ranks train, and changes nothing. If it takes over
 during a recovery, it begins this recovery again. This is harmless, because a second abort of the
 same generation has no effect.
+
+An unmodified script has no published plan. A new leader goes on with the announced one, so that the
+loss of the leader is the loss of a node like any other.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -27,13 +30,14 @@ from resilient.core.protocol.model import (
     Worker,
     WorkerReport,
 )
-from resilient.core.protocol.ranks import from_ranks
+from resilient.core.protocol.ranks import from_ranks, full
 from resilient_run.core.decisions import installed as of_policies
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.cluster.log import Published
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults.progress import count_step
 from resilient_run.core.decisions.job.ending import close
+from resilient_run.core.decisions.job.handlers.nodes import on_node_joined
 from resilient_run.core.decisions.job.stop_requests import (
     forget_unsent_releases,
     note_answer,
@@ -66,6 +70,13 @@ class Resumed(NamedTuple):
     events: tuple[ev.Event, ...]
 
 
+class Announced(Struct, frozen=True):
+    """A plan with which the script was started, and the incarnations of its nodes."""
+
+    plan: Plan
+    incarnations: Mapping[str, int]
+
+
 class FailoverInputs(Struct, frozen=True):
     """Everything that a new leader has read.
 
@@ -82,6 +93,7 @@ class FailoverInputs(Struct, frozen=True):
         answers: those that older leaders have given to `resilient drain` since that plan.
         extras: see `Policy.inherit`.
         released: the nodes that older leaders have released after a signal since that plan.
+        announced_plan: the last one with which the script was started, unless one is published.
     """
 
     published: Published | None
@@ -95,6 +107,7 @@ class FailoverInputs(Struct, frozen=True):
     answers: tuple[ev.AnswerRelease, ...] = ()
     extras: of_policies.Extras = ()
     released: tuple[str, ...] = ()
+    announced_plan: Announced | None = None
 
     @property
     def has_predecessor(self) -> bool:
@@ -104,12 +117,18 @@ class FailoverInputs(Struct, frozen=True):
         bring their workers along from the previous training.
         """
         has_ordered = self.ended is not None or self.newest_worker >= 0 or self.managed
-        return self.published is not None or has_ordered
+        return self.published is not None or self.announced_plan is not None or has_ordered
 
     @property
     def is_beginning(self) -> bool:
         """Whether `resume` returns the state of a new job."""
         return not self.has_predecessor and not any(joined.workers for joined in self.inventories)
+
+    @property
+    def script_plan(self) -> Announced | None:
+        """The plan with which an unmodified script runs; None if there is no such script."""
+        is_managed = self.managed or any(joined.managed for joined in self.inventories)
+        return None if is_managed or self.ended is not None else self.announced_plan
 
     @property
     def usual_step_s(self) -> float | None:
@@ -169,11 +188,34 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
         close(draft, *ended, has_returned=inputs.scripts_go_on)
     elif plan is not None:
         draft.do(ev.OpenStore(plan.generation + 1))
+    elif inputs.script_plan is not None:
+        return _resume_script(draft, inputs.script_plan, inputs)
     # The loss of a node can lead to the next plan at once, which must already keep the size.
     fixed = [event for event in backlog if isinstance(event, ev.SizeFixed)]
     rest = [event for event in backlog if not isinstance(event, ev.SizeFixed)]
     events = (*fixed, *_changes_of_nodes(state, here, same, dead), *rest, *lost)
     return Resumed(draft.state, tuple(draft.effects), events)
+
+
+def _resume_script(draft: DecisionDraft, announced: Announced, inputs: FailoverInputs) -> Resumed:
+    """Go on with the attempt of an unmodified script, whose processes cannot change their ranks."""
+    plan, incarnations = announced.plan, announced.incarnations
+    here = {joined.node: joined for joined in inputs.inventories}
+    same = {n for n in plan.nodes if n in here and incarnations.get(n) == here[n].incarnation}
+    # Only the last leader knew which of the earlier restarts count for --max-restarts.
+    draft.set(num_restarts=plan.generation, num_free_restarts=plan.generation)
+    for node in sorted(same):
+        on_node_joined(draft, here[node])
+    for node in plan.nodes - same:
+        draft.own("nodes")[node] = len(plan.ranks_on(node))
+        draft.own("incarnations")[node] = incarnations.get(node, 0)
+    unranked = {w: known for w, known in draft.state.unranked.items() if plan.rank_of(w) is None}
+    draft.set(plan=plan, roster=Roster(starting=full(plan.world_size)), unranked=unranked)
+    draft.set(generation=GenerationState(draft.now_s))
+    reports = {report.worker: report for node in same for report in here[node].workers}
+    changes = _changes_of_nodes(draft.state, here, same, inputs.dead)
+    lost = _unreported_ends(plan, same, reports, inputs.backlog)
+    return Resumed(draft.state, tuple(draft.effects), (*changes, *inputs.backlog, *lost))
 
 
 def _next_number(state: JobState, inputs: FailoverInputs) -> int:
