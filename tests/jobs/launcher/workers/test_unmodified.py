@@ -398,7 +398,8 @@ def test_nothing_is_left_of_a_worker_that_was_killed(launch: Launcher) -> None:
     env = {"TORCHELASTIC_ERROR_FILE": str(failure)}
     run = launch("--nproc-per-node", 2, "script.py", env=env)
     run.wait_line("up", 2)
-    assert len(launch.left()) == 8  # the zygote, a store, two workers, two children each
+    # The zygote, a store, and two workers, each with its fork server and two children.
+    assert len(launch.left()) == 10
     os.kill(run.pids()[1], signal.SIGKILL)
     assert run.wait() == 128 + 9
     assert "rank 1" in run.stderr
@@ -446,7 +447,7 @@ def test_nothing_is_left_when_we_are_killed(launch: Launcher, victim: str) -> No
     launch.script(LEAVES_CHILDREN)
     run = launch("--nproc-per-node", 2, "script.py")
     run.wait_line("up", 2)
-    assert len(processes := launch.left()) == 8
+    assert len(processes := launch.left()) == 10
     zygote = children_of(run.pid)[0]
     for pid in [*launch.left(), *[run.pid] * (victim == "both")]:
         os.kill(pid, signal.SIGSTOP)
