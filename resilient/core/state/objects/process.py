@@ -3,6 +3,9 @@
 These are the switches of torch that change what a step computes, and the environment. Libraries
 note things there that hold only for their process, such as the port of a helper. So a variable of
 the environment counts only if the script has its name in its code or in a variable.
+
+`sdpa_kernel` may have chosen the attention only for a block around the end of the step, whereas a
+restore would choose it for good. So these switches count only if the script names their setters.
 """
 
 import os
@@ -12,6 +15,10 @@ from typing import Any
 type Switches = Mapping[str, tuple[Callable[[], Any], Callable[[Any], object]]]
 """The functions that read and write each switch, in the order in which they must be written. None
 stands for a value that cannot be read."""
+
+_ATTENTION_SETTERS = frozenset(
+    f"enable_{kind}_sdp" for kind in ("flash", "mem_efficient", "math", "cudnn")
+)
 
 
 class ProcessSettings:
@@ -30,7 +37,9 @@ class ProcessSettings:
         self.names: Collection[str] = ()
 
     def read(self) -> None:
-        self._values.update({name: get() for name, (get, _) in self._switches.items()})
+        sets_attention = not _ATTENTION_SETTERS.isdisjoint(self.names)
+        for name, (get, _) in self._switches.items():
+            self._values[name] = get() if sets_attention or not name.endswith("attention") else None
         now = self._read_environment()
         for name in self._environment.keys() - now.keys():
             del self._environment[name]

@@ -470,6 +470,24 @@ def test_a_view_may_be_in_another_object_than_its_memory():
     assert [(whole[0] == 7, whole[1] == 7) for whole in wholes] == [(False, True)] * 4
 
 
+@pytest.mark.parametrize("is_for_good", [False, True])
+def test_a_choice_of_attention_is_restored_unless_it_holds_for_a_block(is_for_good):
+    def set_up(call):
+        if is_for_good:
+            call.local.switch = lambda: torch.backends.cuda.enable_math_sdp(False)
+
+    old = Call(set_up)
+    with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.FLASH_ATTENTION):
+        snapshot = committed(old.state)
+    old.state.fields.detach(resets=True)
+    new = Call(set_up)
+    try:
+        new.state.restore(snapshot, old.state.records.find(Version(5)))
+        assert torch.backends.cuda.math_sdp_enabled() != is_for_good
+    finally:
+        new.state.fields.detach(resets=True)
+
+
 def test_the_settings_of_the_process_are_restored(monkeypatch):
     def read():
         flags = torch.backends.cuda.matmul.allow_tf32, torch.backends.mkldnn.matmul.fp32_precision
