@@ -3,7 +3,8 @@
 All workers share what the zygote has imported, and each of them then gets its own variables,
 generators and signal handlers. So **an import must neither use what differs between the workers,
 nor change what a worker sets anew.** Otherwise a package would take each process for rank 0, its
-seed would be lost, or all ranks would draw the same numbers from its generator.
+seed would be lost, or all ranks would draw the same numbers from its generator. It must not make a
+tensor either, because the script may set the default type or device before the import.
 """
 
 import gc
@@ -51,7 +52,7 @@ def watching(of_script: Collection[str]) -> Iterator[Callable[[], bool]]:
     gc.freeze()
     patch(os.environ, "__class__", lambda _: Environment)
     try:
-        yield lambda: bool(touched) or _has_new_generator() or _process_state() != first
+        yield lambda: bool(touched) or _has_new_state() or _process_state() != first
     finally:
         patch(os.environ, "__class__", lambda _: below)
 
@@ -69,9 +70,9 @@ def _process_state() -> list[Any]:
     ]
 
 
-def _has_new_generator() -> bool:
-    """Return whether a generator is among the objects that are not frozen, and freeze them."""
-    kinds = random.Random, sys.modules["numpy.random"].BitGenerator
+def _has_new_state() -> bool:
+    """Return whether a generator or a tensor is among the unfrozen objects, and freeze these."""
+    kinds = random.Random, sys.modules["numpy.random"].BitGenerator, sys.modules["torch"].Tensor
     new = set(map(type, gc.get_objects())) - {random.SystemRandom}
     gc.freeze()
     return any(issubclass(kind, kinds) for kind in new)

@@ -101,6 +101,7 @@ WITH_SIDE_EFFECTS = {
     "sets_variable": "os.environ.setdefault('MODE', 'quick')",
     "seeds": "import torch; torch.manual_seed(0)",
     "has_generator": "import numpy; generator = numpy.random.default_rng()",
+    "has_tensor": "import torch; TABLE = torch.arange(4) / 3",
     "opens_file": "file = open(__file__)",
     "handles_signal": "import signal; signal.signal(signal.SIGHUP, print)",
 }
