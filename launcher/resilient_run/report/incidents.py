@@ -131,8 +131,18 @@ def machines_of(summary: Summary, incidents: list[Incident]) -> list[MachineHist
     excluded = (site for site, state in summary.machines.items() if state == "excluded")
     found = {site: MachineHistory(site, "excluded") for site in excluded}
     for number, incident in enumerate(incidents, start=1):
-        for site in (sites := incident.sites):
+        for seen in (sites := incident.sites):
+            site = _latest_site(seen, summary)
             known = found.get(site) or MachineHistory(site, summary.machines.get(site, "gone"))
             cost_s = known.cost_s + incident.cost_s / len(sites)
             found[site] = replace(known, numbers=(*known.numbers, number), cost_s=cost_s)
     return sorted(found.values(), key=lambda machine: (-machine.cost_s, machine.site))
+
+
+def _latest_site(site: Site, summary: Summary) -> Site:
+    """Return the same site as the newest start knows it. With `--inject`, a start does not know the
+    names of its machines."""
+    if site in summary.machines:
+        return site
+    of_node = (other for other in summary.machines if other.node == site.node)
+    return next((other for other in of_node if not site.machine or str(other) == str(site)), site)

@@ -1,5 +1,6 @@
 """One cause is one incident, its cost is all that it has lost, and no machine is guessed."""
 
+import dataclasses
 from dataclasses import replace
 from pathlib import Path
 
@@ -107,3 +108,20 @@ def test_the_pace_of_weeks_has_few_marks_and_shows_a_standstill() -> None:
             marks.reach(60.0 * minute, 6 * (minute if minute < 20_000 else minute - 20_000))
     assert MAX_MARKS // 4 < len(marks.curve().marks) <= MAX_MARKS
     assert marks.curve().steps_per_s(3) == pytest.approx([0.1, 0.0, 0.1], abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "state"),
+    [("", "b", "active"), ("b", "", "active"), ("", "m", "active"), ("m", "other", "gone")],
+)
+def test_a_machine_is_not_gone_because_one_start_lacks_its_name(
+    job: Job, then: str, now: str, state: str
+) -> None:
+    job.die(50.0, rank=1, step=40)
+    job.interrupt(50.0, 0, 40)
+    go_on(job, 50.0, 40)
+    summary = summary_of(job)
+    recovery = dataclasses.replace(*summary.recoveries, sites=(Site("b", then),))
+    machines = {Site("b", now): "active"}
+    summary = dataclasses.replace(summary, recoveries=(recovery,), machines=machines)
+    assert [machine.state for machine in machines_of(summary, incidents_of(summary))] == [state]
