@@ -102,11 +102,15 @@ def export(checkpoint: str, out: str, name: str = "", *, allow_incomplete: bool 
         raise ConfigError(f"{path} cannot be read: {error}") from None
     _check_complete(_lacking_in(saved), allow_incomplete)
     if Path(out).suffix == ".safetensors":
+        if not _tensors_in(state, name):
+            raise ConfigError(f"{name!r} has no tensors in {path}: export it to a .pt file")
         state, others = _for_safetensors(state)
         lacking = [f"{first_names(others)}, which only a .pt file can hold"] if others else []
         _check_complete(lacking, allow_incomplete, cure="export to such a file")
     _write(state, name, Path(out))
-    return f"{out}: {len(_tensors_in(state, name))} tensors of {name!r} from {path}"
+    num_tensors = len(_tensors_in(state, name))
+    what = f"{num_tensors} tensors" if num_tensors else "the contents"
+    return f"{out}: {what} of {name!r} from {path}"
 
 
 def _export_model(checkpoint: _Checkpoint, name: str, out: Path, allow_incomplete: bool) -> str:
@@ -163,8 +167,8 @@ def read_object(path: Location, name: str = "") -> tuple[str, Any]:
     The checksums of the tensors are not compared.
 
     Raises:
-        ConfigError: there is no such object, or it has no tensors. Or no name was given, and there
-            is not exactly one module.
+        ConfigError: there is no such object, or it is empty. Or no name was given, and there is
+            not exactly one module.
         CheckpointError: the checkpoint is damaged.
     """
     return _object_in(_Checkpoint(place_of(path)), name)
@@ -189,8 +193,8 @@ def _object_in(checkpoint: _Checkpoint, name: str) -> tuple[str, Any]:
         return inside[0], checkpoint.read(inside[0])  # an average with its counter, for example
     for item in inside:
         state[item.removeprefix(prefix).replace(SEPARATOR, ".")] = checkpoint.read(item)
-    if not _tensors_in(state, name):
-        raise ConfigError(f"{name!r} has no tensors in {path}. {known}")
+    if not any(_values_in(state)):
+        raise ConfigError(f"{name!r} is empty in {path}. {known}")
     return name, state
 
 
@@ -235,7 +239,9 @@ class _Checkpoint:
             for module, names in manifest.state_dicts.items():
                 self.modules.setdefault(module, {}).update(names)
         others = {key for metadata in self._metadata for key in metadata.names if "." not in key}
-        self.names = {*self.modules, *others, *self._placement.owners}
+        others |= self._placement.owners.keys()
+        # The job adds such an object to each loader.
+        self.names = {*self.modules, *(k for k in others if not k.endswith(f"{SEPARATOR}writes"))}
         self.lacking: set[str] = set()
 
     def read(self, name: str) -> Any:

@@ -307,7 +307,7 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
     objects = {
         "ema": Shadows(size), "stats": State(mean=values, counts=numpy.ones(2), best=0.5),
         "table": {"mean": values}, "mean": values, "plain": plain, "scale": scale, "losses": [1.0],
-        "optimizer": torch.optim.Adam([scale]),
+        "optimizer": torch.optim.Adam([scale]), "best": State(loss=0.25), "loader/writes": [1],
     }  # fmt: skip
     state, start = with_disk(directory), ResumePoint(ResumeKind.INITIAL, 0)
     state.protect(with_nested(objects, lambda its: its), resume_point=start, rank=0, world_size=1)
@@ -322,14 +322,18 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
         "mean": values,
         "plain": {"mean": values + 1, "net": plain.net.state_dict()},
         "scale": scale.detach(),
+        "best": {"loss": 0.25},
         "optimizer": objects["optimizer"].state_dict(),
     }.items():
         assert export(directory, out, "--object", name) == 0
         found, wanted = flatten(torch.load(out, weights_only=True)), flatten(expected)
         assert found.keys() == wanted.keys(), name
         assert all(numpy.array_equal(found[key], wanted[key]) for key in wanted), name
-    assert export(directory, out, "--object=losses") == 2
+    assert export(directory, out, "--object=losses") == 0 and torch.load(out) == [1.0]
+    assert export(directory, tmp_path / "losses.safetensors", "--object=losses") == 2
     assert "'losses' has no tensors" in capsys.readouterr().err
+    assert export(directory, out, "--object=other") == 2
+    assert "best, ema, losses, mean" in capsys.readouterr().err
     safetensors = pytest.importorskip("safetensors.torch")
     out = tmp_path / "ema.safetensors"
     assert_refused("only a .pt file", capsys, directory, out, "--object=ema")
