@@ -7,7 +7,7 @@ import argparse
 import json
 import math
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import pairwise
@@ -17,9 +17,9 @@ from resilient.core.protocol.model import FaultKind
 from resilient.core.protocol.setbacks import GPU_MTTF_S
 from resilient.errors import ConfigError
 from resilient_run.report.cost_model import Forecast, Inputs, estimates, forecast
-from resilient_run.report.journal import find_journal, read_journal
-from resilient_run.report.summarizer import summarize
-from resilient_run.report.summary import Generation, Summary
+from resilient_run.report.history import History
+from resilient_run.report.journal import find_journal
+from resilient_run.report.summary import Summary
 from resilient_run.report.text.words import counted, short_time
 from resilient_run.values import path, size_bytes, time_s
 
@@ -160,7 +160,13 @@ def _plan(arguments: argparse.Namespace) -> int:
     print()
     for label, *cells in zip(_LABELS, *map(_column, results, results.values()), strict=True):
         print(f"{label:<31}{cells[0]:>14}{cells[1]:>14}")
-    print(f"\n{_balance(ours, theirs)}")
+    if ours.useful_share <= theirs.useful_share:
+        print("\nThis job gains nothing: resilient costs more time than it saves.")
+        return 0
+    print(
+        f"\nThis job loses {1 - ours.useful_share:.2%} of its paid time with resilient, and "
+        f"{1 - theirs.useful_share:.2%} with torchrun."
+    )
     num_nodes = counted(job.nodes + ours.standby_nodes, "node")
     print(f"Start resilient-run on {num_nodes}, with these options:\n{options}")
     return 0
@@ -175,7 +181,7 @@ def _collect(arguments: argparse.Namespace) -> dict[str, _Value]:
     values = _read({name: row[1] or None for name, row in _INPUTS.items()}, "assumption")
     values |= _read(preset, f"preset {arguments.preset}: {source}")
     if arguments.logdir:
-        summary = summarize(read_journal(find_journal(arguments.logdir)))
+        summary = History(find_journal(arguments.logdir)).read()
         values |= _of_journal(summary, values["node_mttf"])
     values |= _read({name: getattr(arguments, name) for name in _INPUTS}, "option")
     if "nodes" not in values:
@@ -216,36 +222,41 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
     }
     if summary.state_bytes:
         values["state"] = _Value(summary.state_bytes, "journal")
-    # A recovery ends with its first step, which is not lost.
-    totals_s = (recovery.total_s for recovery in summary.recoveries)
+    # A recovery ends with its first step, which is not lost. A new start has waited for the user.
+    totals_s = (recovery.total_s for recovery in summary.recoveries if not recovery.is_new_start)
     lost_s = [total_s - step_s for total_s in totals_s if total_s is not None]
     if lost_s:
         recovery_s = max(0.0, statistics.mean(lost_s))
-        values["recovery"] = _Value(recovery_s, "journal: the mean of its recoveries")
+        mean = short_time(statistics.mean(lost_s) + step_s)
+        origin = f"journal: its mean recovery of {mean}, minus the step that ends it"
+        values["recovery"] = _Value(recovery_s, origin)
         origin = "assumption: the start-up time of the journal plus a recovery"
         values["restart"] = _Value(summary.startup_s + recovery_s, origin)
     causes = [recovery.causes[0] for recovery in summary.recoveries]
-    trained_s = summary.training_s - summary.lost_s + len(lost_s) * step_s
-    node_time_s = _mean_nodes(summary.generations, summary.training_s) * trained_s
-    fewest, most = poisson_interval(len(causes))
-    longest = short_time(node_time_s / fewest) if fewest else "any time"
-    seen = f"{counted(len(causes), 'fault')} (95 %: {short_time(node_time_s / most)} to {longest})"
+    faults = counted(len(causes), "fault")
     if len(causes) < MIN_FAULTS:
-        origin = f"{preset_mttf.origin}. The journal has only {seen}"
+        origin = (
+            f"{preset_mttf.origin}. The journal has only {faults}, and a rate needs {MIN_FAULTS}"
+        )
         return values | {"node_mttf": preset_mttf._replace(origin=origin)}
+    trained_s = summary.training_s - summary.lost_s + len(lost_s) * step_s
+    node_time_s = _mean_nodes(summary) * trained_s
+    longest, shortest = (short_time(node_time_s / n) for n in poisson_interval(len(causes)))
+    seen = f"{faults}; between {shortest} and {longest} with 95 % confidence"
     num_lost = summary.num_excluded + sum(cause.kind is FaultKind.NODE_LOST for cause in causes)
     values["node_mttf"] = _Value(node_time_s / len(causes), f"journal: {seen}")
     values["node_losses"] = _Value(min(1.0, num_lost / len(causes)), "journal")
     return values
 
 
-def _mean_nodes(generations: Sequence[Generation], training_s: float) -> float:
+def _mean_nodes(summary: Summary) -> float:
     """Return the number of nodes of a job, as a mean over its training time."""
-    first, last = generations[0], generations[-1]
-    node_time_s = last.num_nodes * (first.began_s + training_s - last.began_s)
-    for generation, following in pairwise(generations):
-        node_time_s += generation.num_nodes * (following.began_s - generation.began_s)
-    return node_time_s / training_s
+    times_s = [*(generation.began_s for generation in summary.generations), summary.until_s]
+    spans_s = [
+        ended_s - began_s - sum(b - a for a, b in summary.pauses if began_s <= a < ended_s)
+        for began_s, ended_s in pairwise(times_s)
+    ]
+    return statistics.fmean([generation.num_nodes for generation in summary.generations], spans_s)
 
 
 def poisson_interval(count: int) -> tuple[float, float]:
@@ -290,13 +301,6 @@ def _column(launcher: str, result: Forecast) -> tuple[str, ...]:
         f"{result.lost_gpu_hours:,.0f}",
         f"{result.lost_money:,.0f}",
     )
-
-
-def _balance(ours: Forecast, theirs: Forecast) -> str:
-    if ours.useful_share <= theirs.useful_share:
-        return "This job gains nothing: resilient costs more time than it saves."
-    share = (1 - ours.useful_share) / (1 - theirs.useful_share)
-    return f"This job loses {share:.2f} times as much of its paid time as with torchrun."
 
 
 def _option(name: str) -> str:

@@ -17,6 +17,7 @@ from resilient_run.report.cost_model import goodput, in_repair, quantile
 from resilient_run.report.journal import read_journal
 from resilient_run.values import size_bytes
 from tests.unit.report.journals import ROOT, Job
+from tests.unit.report.test_history import start, stop
 
 HOUR, DAY = 3600, 86400
 WITHOUT_REPAIRS = "--repair 0s --step 1s"
@@ -212,6 +213,17 @@ def test_with_few_faults_the_rate_is_that_of_the_preset(plan, tmp_path):
     assert "only 2 faults" in inputs["node_mttf"]["origin"]
 
 
+def test_the_earlier_starts_of_a_training_count(plan, tmp_path):
+    job = start(tmp_path, "first", 1000.0, step=0)
+    job.fail(20.0, 0, 40, "builtins.ValueError")
+    job.enter(20.0, joined_s=21.0, restored_s=22.0)
+    job.step_all(23.0, 41)
+    stop(job, 30.0, step=50)
+    inputs = plan(str(start(tmp_path, "last", 9000.0, step=50).path))["inputs"]
+    assert "only 1 fault," in inputs["node_mttf"]["origin"]
+    assert inputs["recovery"]["value"] == 2.5 and "of 3s, minus" in inputs["recovery"]["origin"]
+
+
 def test_the_page_shows_the_real_output(capsys):
     block = re.findall(
         r"```\n\$ resilient (.*?)\n(.*?)```", (ROOT / "docs/operate/plan.md").read_text(), re.S
@@ -230,6 +242,7 @@ def test_the_benchmarks_show_the_real_balance(capsys):
         printed = " ".join(capsys.readouterr().out.split())
         assert gpus == f"{8 * int(options.split()[1]):,}"
         assert f" {healthy}% time lost in all {theirs}% {ours}% " in printed
+        assert ("gains nothing" in printed) != ("Start resilient-run" in printed)
         assert ours == theirs or ("gains nothing" in printed) == (float(ours) > float(theirs))
 
 
