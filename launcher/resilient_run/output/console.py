@@ -201,8 +201,11 @@ class Console:
             self.say(f"waiting for {wait.text}")
         if wait is not None and wait.kind == WaitKind.PAUSE and not before.waits_for(wait.kind):
             # Without an answer, a person would press Ctrl-C again, which kills everything.
-            left_s = decision.state.generation.pause_by_s - now_s
-            self.say(f"waiting up to {left_s:.0f} s for {wait.text}, so that no step is lost")
+            after = decision.state
+            left_s = after.generation.pause_by_s - now_s
+            keeps_steps = after.drain is None or after.config.is_durable
+            purpose = ", so that no step is lost" * keeps_steps
+            self.say(f"waiting up to {left_s:.0f} s for {wait.text}{purpose}")
 
     def _tell_faults(self, before: JobState, decision: Decision, step: int) -> None:
         """Print why the training stops. Each death, and each other kind of fault, is named once.

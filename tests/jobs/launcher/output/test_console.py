@@ -155,6 +155,19 @@ def test_a_return_without_a_step_is_no_recovery(tmp_path: Path, capfd) -> None:
     assert "recovered" not in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_a_stop_promises_its_steps_only_if_it_saves_them(
+    tmp_path: Path, capfd, is_durable: bool
+) -> None:
+    job, console = Job(tmp_path / "journal.jsonl", num_spares=0, is_durable=is_durable), Console()
+    job.on_decision = lambda *told: console.tell(*told, step=0)
+    job.start()
+    job.feed(3.0, ev.DrainRequested(2))
+    console.close()
+    printed = capfd.readouterr().err
+    assert "ranks to pause" in printed and ("no step is lost" in printed) == is_durable
+
+
 def test_each_death_of_a_recovery_is_named(tmp_path: Path, capfd) -> None:
     job, console = Job(tmp_path / "journal.jsonl", num_ranks=3, num_spares=0), Console()
     job.on_decision = lambda *told: console.tell(*told, step=0)
