@@ -507,9 +507,9 @@ class Job:
     def log(self, **values: Any) -> None:
         """Record numbers for the step in progress, such as `loss=0.7`.
 
-        They are written to the log directory of the job. `resilient report --html` draws `loss`, or
-        the value that `--metric` names. If several ranks log the same name, the plot shows the
-        mean. In a step, the call does not wait for a tensor on a GPU.
+        They are written to the log directory of the job. The dashboard and `resilient report
+        --html` draw each of them, up to 64 names. If several ranks log the same name, the plot
+        shows the mean. In a step, the call does not wait for a tensor on a GPU.
 
         Raises:
             ConfigError: a value is not a number.
