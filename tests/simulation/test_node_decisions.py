@@ -166,7 +166,7 @@ def test_the_echo_of_a_signal_forces_nothing(monkeypatch: pytest.MonkeyPatch) ->
     )
     assert "n1 ends: drained: asked to leave" in once.trace()
     assert "n1 ends: drained: asked to leave" in echo.trace()
-    assert "21.000 n1 ends: drained: asked to stop by signal 15" in twice.trace()
+    assert "21.000 n1 ends: drained: asked to stop by SIGTERM" in twice.trace()
     monkeypatch.setattr(node_stop, "SAME_SIGNAL_S", 0.0)
     assert broken(echo.run()) == "end of a node"
 
@@ -179,7 +179,7 @@ def test_a_node_stops_although_no_leader_answers(monkeypatch: pytest.MonkeyPatch
     case = Case(
         (2, 1), faults, replace(CONFIG, grace_s=1.0, interrupt_timeout_s=1.0, kill_timeout_s=2.0)
     )
-    assert "n0 ends: drained: asked to stop by signal 15, and no leader has" in case.trace()
+    assert "n0 ends: drained: asked to stop by SIGTERM, and no leader has" in case.trace()
     monkeypatch.setattr(node_stop, "stop_if_asked", lambda state, event, now_s: None)
     assert broken(case.run()) == "end of a node"
 

@@ -142,6 +142,8 @@ def _report(arguments: argparse.Namespace) -> int:
         print(json.dumps({**summary_to_json(summary), "journals": history.paths}, indent=2))
         return 0
     _print(arguments.logdir, path, history, summary, now)
+    if arguments.html:
+        print(printable(f"the dashboard was written to {arguments.html}"))
     return 0
 
 
@@ -203,11 +205,11 @@ def _print(
 def _copies_lines(found: JobCopies) -> list[str]:
     if found.silent:
         more = f" and {len(found.silent) - 1} more" if found.silent[1:] else ""
-        return [f"the copies are not known: no answer from node {found.silent[0]}{more}"]
+        return [f"the checkpoints are not known: no answer from node {found.silent[0]}{more}"]
     steps = ", ".join(f"{place} {step}" for place, step in found.copies.items())
     lines = [f"  if {fault}: {text}" for fault, text in found.setbacks.items()]
     lines += filter(None, (found.disk_interval, found.interval, found.shortage))
-    return [f"latest step in each copy: {steps or 'none'}", *lines] if steps or lines else []
+    return [f"latest checkpoints: {steps or 'none'}", *lines] if steps or lines else []
 
 
 def _now_text(now: _AgentStatus) -> str:

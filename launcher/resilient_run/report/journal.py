@@ -82,7 +82,7 @@ def find_journal(directory: str) -> str:
     if found is None:
         raise ConfigError(
             f"no {FILE_NAME} in {directory!r} or in a directory in it: give the directory that "
-            "resilient-run was given with --log-dir, or the one that it names at its start"
+            "resilient-run was given with --log-dir, or the journal that it names at its end"
         )
     return found
 

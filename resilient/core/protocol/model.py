@@ -808,9 +808,20 @@ class Outcome(Enum):
     SIGNALLED = "signalled"  # an unmodified script was stopped by a signal
 
 
+ASKED_BY = "asked to stop by"
+# The numbers are those of Linux. A decision may not import `signal`.
+_STOP_SIGNALS = {1: "HUP", 2: "INT", 3: "QUIT", 10: "USR1", 12: "USR2", 15: "TERM"}
+
+
+def stop_signal_name(signum: int) -> str:
+    return f"SIG{_STOP_SIGNALS[signum]}" if signum in _STOP_SIGNALS else f"signal {signum}"
+
+
 def stop_reason(signum: int) -> str:
     """Return the text for a request to stop. The signal 0 stands for `job.stop()`."""
-    return f"asked to stop by signal {signum}" if signum else "the script has called job.stop()"
+    return (
+        f"{ASKED_BY} {stop_signal_name(signum)}" if signum else "the script has called job.stop()"
+    )
 
 
 class Config(Struct, frozen=True):

@@ -94,6 +94,7 @@ def test_no_journal_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert captured.out == ""
     assert captured.err.count("\n") == 1
     assert captured.err.startswith("resilient: no journal.jsonl in")
+    assert "the journal that it names at its end" in captured.err
 
 
 def test_status_of_a_job_whose_agent_is_gone(

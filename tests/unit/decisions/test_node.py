@@ -671,7 +671,7 @@ def test_asked_to_stop_without_a_lease_it_waits_for_one_and_then_ends() -> None:
     assert not agent.state.lease.fenced and agent.wake_s == 35.0
     back = n.step(n.step(agent.state, nm.LeaseEnded(), 34.9).state, nm.Registered(2, 60.0), 34.9)
     assert any(isinstance(effect, nm.SendReports) for effect in back.effects)  # the leader decides
-    assert nm.Fence(0, "asked to stop by signal 15") in agent.at(35.0)
+    assert nm.Fence(0, "asked to stop by SIGTERM") in agent.at(35.0)
     effects = agent.tell(LEFT)
     (end,) = ends(effects)
     assert (end.outcome, end.signum) == (Outcome.NOT_SAVED, 15)

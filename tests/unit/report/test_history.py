@@ -82,7 +82,7 @@ def test_a_requeue_and_a_kill_cost_the_time_until_the_next_step(tmp_path: Path) 
     start(tmp_path, "of another training", 1150.0, step=70, checkpoints="other")
     text = text_of(start(tmp_path, "last", 1200.0, step=60))
     stopped, killed = incident_rows(text)
-    assert stopped[:4] == ("50", "-", "72.00 s", "the job has stopped: asked to stop by signal 15")
+    assert stopped[:4] == ("50", "-", "72.00 s", "the job has stopped: asked to stop by SIGTERM")
     assert killed[:3] == ("80", "-", f"{82 + 20 * 0.5:.2f} s") and "was killed" in killed.cause
     assert killed.remedy == "the job was started again; 20 steps repeated, from step 60 on"
     assert text.startswith("running: 61 steps in 201.0 s") and "missing:" not in text
@@ -100,7 +100,7 @@ def test_a_pause_is_neither_lost_nor_training_time(tmp_path: Path) -> None:
 def test_the_steps_that_a_pause_has_not_kept_are_lost(tmp_path: Path) -> None:
     stop(start(tmp_path, "first", 1000.0, step=0), 30.0, step=50)
     (row,) = incident_rows(text_of(start(tmp_path, "last", 8230.0, step=40)))
-    assert (row.step, row.cost) == ("50", f"{1 + 10 * 0.5:.2f} s") and "signal 15" in row.cause
+    assert (row.step, row.cost) == ("50", f"{1 + 10 * 0.5:.2f} s") and "SIGTERM" in row.cause
 
 
 def test_a_preemption_is_no_pause(tmp_path: Path) -> None:

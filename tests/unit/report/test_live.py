@@ -87,6 +87,11 @@ def test_a_value_that_was_not_logged_is_refused(job: Job, tmp_path: Path, capsys
     assert "has not logged 'los'" in capsys.readouterr().err and not page.exists()
 
 
+def test_the_report_names_the_page_that_it_has_written(job: Job, tmp_path: Path, capsys) -> None:
+    assert main(["report", str(tmp_path), "--html", str(page := tmp_path / "page.html")]) == 0
+    assert capsys.readouterr().out.endswith(f"was written to {page}\n")
+
+
 @pytest.mark.security
 def test_a_text_of_the_job_cannot_become_a_part_of_the_page(job: Job, tmp_path: Path) -> None:
     hostile = "</script><script>alert(1)</script><!--"

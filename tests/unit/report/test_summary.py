@@ -133,7 +133,7 @@ def test_detection_of_a_kill_from_outside_is_unknown(job: Job) -> None:
     (recovery,) = summary_of(job).recoveries
     assert recovery.phases.detect_s is None
     assert recovery.total_s == pytest.approx(0.04)
-    assert "detect unknown, stop 10" in summary_text(summary_of(job))
+    assert "phases in ms: stop 10" in summary_text(summary_of(job))
 
 
 @pytest.mark.parametrize("is_hang", [False, True])

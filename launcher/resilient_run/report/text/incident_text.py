@@ -162,8 +162,5 @@ def machine_lines(machines: Sequence[MachineHistory]) -> list[str]:
 
 def _phases_line(stop: Standstill) -> str:
     phases = stop.phases.items()[0 if isinstance(stop, Recovery) else 1 :]
-    words = [
-        f"{name} {'unknown' if span_s is None else f'{span_s * 1000:.0f}'}"
-        for name, span_s in phases
-    ]
-    return f"phases in ms: {', '.join(words)}"
+    words = [f"{name} {span_s * 1000:.0f}" for name, span_s in phases if span_s is not None]
+    return f"phases in ms: {', '.join(words) or 'unknown'}"

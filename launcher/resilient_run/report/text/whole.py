@@ -9,7 +9,7 @@ import os
 import signal
 from collections.abc import Sequence
 
-from resilient.core.protocol.model import Fault, FaultKind, Outcome, stop_reason
+from resilient.core.protocol.model import ASKED_BY, Fault, FaultKind, Outcome
 from resilient.core.protocol.steps import describe_steps, joined_steps
 from resilient.core.protocol.storage import StorageInfo, checkpoint_name
 from resilient.core.stderr import printable
@@ -276,7 +276,7 @@ def _head(summary: Summary) -> str:
     if summary.drained_by and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
         state += f" ({signal_name(summary.drained_by)})"
         asked, _, rest = reason.partition("; ")
-        reason = rest if asked == stop_reason(summary.drained_by) else reason
+        reason = rest if asked.startswith(ASKED_BY) else reason
     elif summary.drained_by is None and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
         state = "stopped"
     parts = []

@@ -208,7 +208,7 @@ def test_a_signal_to_a_node_that_leaves_forces_nothing(launcher, probe):
     job.wait_line("ended well")
     job.wait()
     assert "check has failed" in job.stderr, job.stderr
-    assert "as asked" not in job.stderr and "signal 15" not in job.stderr, job.stderr
+    assert "as asked" not in job.stderr and "by SIGTERM" not in job.stderr, job.stderr
 
 
 HANGS = """#!/bin/sh

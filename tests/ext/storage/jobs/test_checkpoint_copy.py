@@ -339,7 +339,7 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
         lambda: job.process.ask_status("copies")["copies"] == copies, "all copies are complete"
     )
     expected = (
-        "latest step in each copy: memory 12, disk 7, bucket 7\n"
+        "latest checkpoints: memory 12, disk 7, bucket 7\n"
         "  if a rank dies: 1 step back (memory)\n"
         "  if all ranks die: 1 step back (memory)\n"
         "  if all nodes are lost: 6 steps back (disk)\n"

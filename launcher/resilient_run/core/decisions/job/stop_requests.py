@@ -28,7 +28,7 @@ from collections.abc import Sequence, Set
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.model import Outcome, Phase
+from resilient.core.protocol.model import Outcome, Phase, stop_signal_name
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.ending import end
@@ -73,7 +73,8 @@ def handle_requests(draft: DecisionDraft, events: Sequence[ev.DrainRequested]) -
         elif _can_do_without(state, event, staying):
             asked.add(node)
             signalled.add(node)
-            draft.why(event.reason or f"node {node} was asked to leave by signal {event.signum}")
+            by = stop_signal_name(event.signum)
+            draft.why(event.reason or f"node {node} was asked to leave by {by}")
         elif _is_done_without(state, node, staying):
             asked.add(node)
             release(draft, [node])
