@@ -390,8 +390,8 @@ TABLE = {
   ),
   "Fault tolerance": (
     Option("--spares N", JOB, "The number of processes that each node keeps ready to replace a "
-           "rank. Each takes as much memory as the script needs before its train function. "
-           "A job with --adapt has none.", default=1),
+           "rank. Each takes as much memory as the script needs before its train function.",
+           default=1),
     Option("--new-processes", NODE, "Give every rank a new process after a fault, so that no "
            "global state carries over. The training state still comes from memory. DeepSpeed and "
            "Megatron always work this way."),

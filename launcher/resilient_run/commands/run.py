@@ -293,9 +293,9 @@ def _make_options(args: argparse.Namespace) -> Options:
         _check_writable("--log-dir", args.log_dir, rendezvous.has_peers)
     hang_timeout_s = None if args.hang_timeout in ("auto", "off") else args.hang_timeout
     times = rendezvous_options.times(args, rendezvous)
-    launch = _make_launch(args)
-    config = _make_config(args, launch, times, hang_timeout_s)
+    config = _make_config(args, times, hang_timeout_s)
     spec = job_spec(args) | rendezvous_options.job_settings(config)
+    launch = _make_launch(args)
     _check_ranks(args, args.nproc_per_node * config.max_nodes)
     if "machines" in extensions.installed(extensions.LAUNCHER):
         from resilient_run.ext.machines import options as machine_options
@@ -391,10 +391,7 @@ def _count_gpus() -> int:
 
 
 def _make_config(
-    args: argparse.Namespace,
-    launch: zygote.Launch,
-    times: dict[str, Any],
-    hang_timeout_s: float | None,
+    args: argparse.Namespace, times: dict[str, Any], hang_timeout_s: float | None
 ) -> Config:
     min_nodes, max_nodes = map(int, args.nnodes.split(":"))
     start_timeout_s = args.start_timeout
@@ -402,11 +399,12 @@ def _make_config(
         times = {**times, "last_source_timeout_s": hang_timeout_s}
         start_timeout_s = start_timeout_s or max(hang_timeout_s, START_S)
     writes_regularly = bool(args.checkpoint_dir) and args.checkpoint_every != 0
+    needs_local_rank = any(
+        zygote.LOCAL_RANK_MACRO in argument for argument in args.training_script_args
+    )
     config = Config(
         min_world_size=args.min_world_size,
-        # A spare has no local rank. With --adapt, it would lack the imports of the new processes
-        # that all other ranks get, and they would wait for it.
-        num_spares=0 if launch.needs_local_rank or args.adapt else args.spares,
+        num_spares=0 if needs_local_rank else args.spares,  # a spare has no local rank
         replace=args.replace == "yes",
         max_restarts=args.max_restarts,
         interrupt_timeout_s=args.interrupt_timeout,

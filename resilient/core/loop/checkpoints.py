@@ -353,4 +353,4 @@ class Checkpoints:
             self._reported_step, num_bytes = step, self._protected.num_bytes
             client.send(ev.WorkerStepped(wire.SELF, place.generation, step, num_bytes))
         if is_first and place.local_rank == 0:
-            client.send(wire.Imported(*imports.report(), is_protected=True))
+            client.send(wire.Imported(*imports.report()))

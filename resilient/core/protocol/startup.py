@@ -21,11 +21,6 @@ RESUME_PATTERN = "RESILIENT_RESUME_PATTERN"
 """The variable with the pattern of `--restart-args`, until the script begins."""
 PID_MARK = "process-"
 """A process of a worker creates a file with this prefix and its pid in `Handover.directory`."""
-OF_A_RANK = (
-    *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
-    *("ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
-)
-"""Variables that depend on the rank. A spare does not have them."""
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):

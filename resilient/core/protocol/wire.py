@@ -63,15 +63,10 @@ class CollectiveFound(FromWorker, frozen=True):
 
 
 class Imported(FromWorker, frozen=True):
-    """The modules that the script has imported, and the environment variables that it has set.
-
-    Attributes:
-        is_protected: the script has a train function or an adapted trainer.
-    """
+    """The modules that the script has imported, and the environment variables that it has set."""
 
     modules: tuple[str, ...]
     environment: dict[str, str] = msgspec.field(default_factory=dict)
-    is_protected: bool = False
 
 
 NETWORK_PREFIXES = ("NCCL_", "TORCH_NCCL_", "GLOO_", "FI_", "UCX_")

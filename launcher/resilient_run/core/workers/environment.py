@@ -8,6 +8,20 @@ from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.decisions.cluster.parts import NodePlan, NodeRanks
 from resilient_run.core.journal.lines import METRICS_FOLDER
 
+OF_A_RANK = (
+    "RANK",
+    "LOCAL_RANK",
+    "WORLD_SIZE",
+    "LOCAL_WORLD_SIZE",
+    "GROUP_RANK",
+    "GROUP_WORLD_SIZE",
+    "ROLE_RANK",
+    "ROLE_WORLD_SIZE",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+)
+"""Variables that depend on the rank. A spare does not have them."""
+
 
 def of_member(
     options: AgentOptions, plan: NodePlan, ranks: NodeRanks, member: Member, restart_count: int
@@ -70,7 +84,7 @@ def of_process(
     if plan is not None and plan.own is not None and member is not None:
         environment.update(of_member(options, plan, plan.own, member, restart_count))
     else:
-        environment.update(dict.fromkeys(startup.OF_A_RANK))
+        environment.update(dict.fromkeys(OF_A_RANK))
         if slot is not None:
             environment.update(_of_device(options, slot))
         elif options.virtual_local_rank:

@@ -15,7 +15,6 @@ from resilient.core.imports import IMPORTED_AHEAD, library_of
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
 from resilient.core.protocol.model import Worker
-from resilient.core.protocol.startup import OF_A_RANK
 from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.decisions.cluster.parts import NodePlan
 from resilient_run.core.workers import environment
@@ -33,8 +32,6 @@ packages. Otherwise the script starts quickly anyway."""
 IMPORT_DELAY_S = 1.0
 """Seconds from the first step until the zygote imports the modules of the script. The imports take
 processor time."""
-_ADAPTED = frozenset({"lightning", "lightning_fabric", "pytorch_lightning"})
-"""Packages that read the rank at their import, and get the right one from their adapter."""
 
 
 class WorkerStarter:
@@ -157,22 +154,15 @@ class WorkerStarter:
         self._imports = max(self._imports, imported.modules, key=len)
         for spare in spares:
             spare.send(wire.Import(imported.modules))
-        launch = self._options.launch
-        is_adapted = self._options.adapt and imported.is_protected
-        packages = IMPORTED_AHEAD | _ADAPTED if is_adapted else IMPORTED_AHEAD
-        known = tuple(name for name in imported.modules if library_of(name) in packages)
-        unknown = tuple(name for name in imported.modules if library_of(name) not in packages)
-        # An import may read the arguments or count the GPUs, so all workers must have the same.
-        if not is_adapted or launch.needs_local_rank or self._options.virtual_local_rank:
-            unknown = ()
-        if launch.forks and len(known) + len(unknown) >= MIN_MODULES:
-            values = {k: v for k, v in imported.environment.items() if k not in OF_A_RANK}
-            request = zg.ImportAhead(known, values, unknown)
-            asyncio.get_running_loop().call_later(IMPORT_DELAY_S, self._import_in_zygote, request)
+        known = tuple(name for name in imported.modules if library_of(name) in IMPORTED_AHEAD)
+        if self._options.launch.forks and len(known) >= MIN_MODULES:
+            loop = asyncio.get_running_loop()
+            loop.call_later(IMPORT_DELAY_S, self._import_in_zygote, known, imported.environment)
 
-    def _import_in_zygote(self, request: zg.ImportAhead) -> None:
+    def _import_in_zygote(self, modules: tuple[str, ...], known: dict[str, str]) -> None:
         if self._processes.has_zygote and not self._is_closed:
-            self._zygote.send(request)
+            of_script = {k: v for k, v in known.items() if k not in environment.OF_A_RANK}
+            self._zygote.send(zg.ImportAhead(modules, of_script))
 
 
 def failed_start(worker: Worker, error: OSError) -> ev.WorkerExited:

@@ -33,10 +33,10 @@ from resilient.core import imports
 from resilient.core.patches import patch
 from resilient.core.process_title import set_process_title, title_of_rank
 from resilient.core.protocol import startup
-from resilient.core.protocol.startup import OF_A_RANK
 from resilient.core.stderr import MAX_TRACEBACK_CHARS, shortened, write
 from resilient.core.transient_errors import transient_cause_of
 from resilient_run.core.workers import diagnostics
+from resilient_run.core.workers.environment import OF_A_RANK
 from resilient_run.core.zygote import forkable, scratch, shutdown, sources
 from resilient_run.core.zygote.zygote import (
     Launch,

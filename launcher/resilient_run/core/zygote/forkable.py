@@ -13,8 +13,7 @@ can tell this thread from those of a package.
 import contextlib
 import ctypes
 import os
-import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from resilient.core.imports import import_all
@@ -29,22 +28,12 @@ _num_users = 0
 _threads_of_nvml: set[str] = set()
 
 
-def import_safely(
-    names: Iterable[str], watch: contextlib.AbstractContextManager[Callable[[], bool]] | None = None
-) -> str:
-    """Import modules. Return the first one after which a fork is not safe, or else "".
-
-    Args:
-        watch: yields a function that finds further obstacles.
-    """
-    with open_nvml(), watch or contextlib.nullcontext(lambda: False) as has_side_effect:
+def import_safely(names: Iterable[str]) -> str:
+    """Import modules. Return the first one after which a fork is not safe, or else ""."""
+    with open_nvml():
         harmless = _obstacles()
         for name in names:
-            if name in sys.modules:
-                continue
             import_all([name])
-            if has_side_effect():
-                return name
             if _obstacles() - harmless:
                 close_nvml()  # NVML opens a file for each GPU about which it is asked
                 if _obstacles():
@@ -80,16 +69,11 @@ def _threads() -> set[str]:
 
 def _obstacles() -> set[str]:
     """Return the further threads of this process, and its open files of a GPU."""
-    return _threads() | open_files(of_gpus=True)
-
-
-def open_files(*, of_gpus: bool) -> set[str]:
-    """Return either the files of a GPU that this process has open, or the other ones."""
-    found = set()
+    found = _threads()
     for fd in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
             path = os.readlink(f"/proc/self/fd/{fd}")
-            if any(name in path for name in _GPU_FILES) == of_gpus:
+            if any(name in path for name in _GPU_FILES):
                 found.add(f"{fd} {path}")
     return found
 

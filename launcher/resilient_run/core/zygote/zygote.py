@@ -28,10 +28,6 @@ zygote forks a *successor* while the script trains. The successor imports the mo
 script has imported. When this is done, the successor forks all new workers, and the zygote passes
 the requests on to it. Until then, the zygote forks new workers itself, so no worker ever waits for
 the successor.
-
-The successor imports only packages that are known to allow this. With `--adapt`, each recovery
-needs new processes for all ranks, so it forks a successor of its own for the other installed
-packages. That one begins again without each package whose import has a side effect.
 """
 
 import contextlib
@@ -62,7 +58,7 @@ from resilient.core.system_calls import pidfd_open
 from resilient.errors import ConfigError
 from resilient_run.core.lifeline import Lifeline
 from resilient_run.core.network.ports import allow_many_files
-from resilient_run.core.zygote import forkable, scratch, side_effects, sources, store_process
+from resilient_run.core.zygote import forkable, scratch, sources, store_process
 from resilient_run.core.zygote.hugepages import collapse_heap
 
 DEFAULT_PRELOAD = (
@@ -132,10 +128,6 @@ class Launch(msgspec.Struct, frozen=True):
     @property
     def forks(self) -> bool:
         return self.start_method == "fork" and self.kind != "command"
-
-    @property
-    def needs_local_rank(self) -> bool:
-        return any(LOCAL_RANK_MACRO in argument for argument in self.arguments)
 
     def arguments_of_this_worker(self) -> list[str]:
         """Return the arguments, with those that a restart adds."""
@@ -222,20 +214,15 @@ class SignalGroup(msgspec.Struct, frozen=True, tag=True):
 
 
 class ImportAhead(msgspec.Struct, frozen=True, tag=True):
-    """Import these modules for later workers, with these environment variables set.
-
-    Attributes:
-        unknown: the modules of other packages, for a further successor; see side_effects.py.
-    """
+    """Import these modules for later workers, with these environment variables set."""
 
     modules: tuple[str, ...]
     environment: dict[str, str]
-    unknown: tuple[str, ...] = ()
 
     def without(self, package: str) -> ImportAhead:
         """Return the same request without the modules of one package."""
         modules = (name for name in self.modules if library_of(name) != package)
-        return msgspec.structs.replace(self, modules=tuple(modules))
+        return ImportAhead(tuple(modules), self.environment)
 
 
 class AlwaysKillGroup(msgspec.Struct, frozen=True, tag=True):
@@ -253,8 +240,8 @@ class ImportsDone(msgspec.Struct, frozen=True, tag=True):
 
     Attributes:
         error: the reason why no worker can be started, or "". The zygote has ended in this case.
-        unforkable: only from a successor: the package whose import has started threads, opened a
-            GPU or had another side effect, so the successor must not fork. "" if there is none.
+        unforkable: only from a successor: the package that has started threads or opened a GPU when
+            it was imported, so the successor cannot be forked. "" if there is none.
     """
 
     error: str = ""
@@ -493,11 +480,8 @@ class _Zygote:
 
     # ------------------------------------------------------------ loop
 
-    def serve(self, ahead: ImportAhead | None = None) -> Handover | None:
+    def serve(self) -> Handover | None:
         """Handle requests until the agent has ended.
-
-        Args:
-            ahead: the request for a successor, if it is known already.
 
         Returns:
             In a new worker, its `Handover`. In the zygote, None.
@@ -516,9 +500,6 @@ class _Zygote:
         self.selector = selectors.DefaultSelector()
         self.selector.register(agent_pidfd, selectors.EVENT_READ, "agent")
         self.selector.register(self.channel, selectors.EVENT_READ, "channel")
-        if ahead and ahead.modules and (child := self._start_successor(ahead)) is not None:
-            os.close(agent_pidfd)
-            return child
         while True:
             for key, _ in self.selector.select():
                 if key.data == "agent":
@@ -682,11 +663,8 @@ class _Zygote:
         try:
             die_with_parent(self.pid)
             ours.close()
-            are_known = not self.is_successor
             self._become_successor(theirs)
-            is_warm = self._import_ahead(request, are_known=are_known)
-            further = ImportAhead(request.unknown, request.environment)
-            child = self.serve(further) if is_warm else None
+            child = self.serve() if self._import_ahead(request) else None
             if child is not None:
                 return child
         except BaseException:
@@ -698,7 +676,7 @@ class _Zygote:
         self.pid, self.is_successor, self.successor = os.getpid(), True, None
         self.channel, self.pids, self.pidfds, self.lifelines = channel, {}, {}, {}
 
-    def _import_ahead(self, request: ImportAhead, *, are_known: bool) -> bool:
+    def _import_ahead(self, request: ImportAhead) -> bool:
         """Import the modules that the script has imported. Return whether this process can still be
         forked safely."""
         before = dict(os.environ)
@@ -712,11 +690,7 @@ class _Zygote:
             _redirect(stream_fd, os.devnull)
         gc.disable()
         try:
-            watch = None
-            if not are_known:
-                sys.argv[:] = self.launch.argv(None)
-                watch = side_effects.watching(request.environment)
-            if name := forkable.import_safely(request.modules, watch):
+            if name := forkable.import_safely(request.modules):
                 self.channel.send(encode(ImportsDone(unforkable=library_of(name))))
                 return False
         finally:
@@ -729,8 +703,7 @@ class _Zygote:
         with_group_functions.find()
         gc.collect()
         gc.freeze()
-        if are_known:  # this copies the heap, which a further successor would share otherwise
-            collapse_heap()
+        collapse_heap()
         self.channel.send(encode(ImportsDone()))
         return True
 

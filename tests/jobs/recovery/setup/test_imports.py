@@ -1,9 +1,8 @@
-"""A recovery waits for no import: neither in a fork server, nor in a new process of `--adapt`.
+"""The first batch after a recovery waits for no import in a fork server.
 
 The packages of these tests write a line whenever a process imports them.
 """
 
-import re
 from pathlib import Path
 
 import pytest
@@ -93,55 +92,3 @@ if __name__ == "__main__":
 def test_the_fork_server_of_a_restart_has_torch_unless_it_needs_a_new_hash_seed(launch, launcher):
     run = launch("--max-restarts=2", script=launcher.script(UNMODIFIED), num_ranks=1).wait()
     assert run.code == 0 and run.stdout.split() == ["True", "True", "False"], run.text()
-
-
-WITH_SIDE_EFFECTS = {
-    "reads_rank": "RANK = os.getenv('RANK')",
-    "needs_the_last": "import reads_rank",
-    "sets_variable": "os.environ.setdefault('MODE', 'quick')",
-    "seeds": "import torch; torch.manual_seed(0)",
-    "has_generator": "import numpy; generator = numpy.random.default_rng()",
-    "has_tensor": "import torch; TABLE = torch.arange(4) / 3",
-    "opens_file": "file = open(__file__)",
-    "handles_signal": "import signal; signal.signal(signal.SIGHUP, print)",
-}
-HARMLESS = """
-import sys, types
-ARGUMENTS = sys.argv[1:]
-for number in range(100):
-    sys.modules[f"harmless.part{number}"] = module = types.ModuleType("part")
-    module.__file__ = __file__
-"""
-PROGRAM = """
-import os, pathlib, sys
-names = sys.argv[1:]
-print(f"ahead: {[name for name in names if name in sys.modules]}\\n", end="")
-packages = {name: __import__(name) for name in names}
-assert packages["reads_rank"].RANK == os.environ["RANK"] and os.environ["MODE"] == "quick"
-assert packages["harmless"].ARGUMENTS == names
-import torch, traceback
-from tests.support.waiting import wait_at_gate
-
-def is_successor_idle():
-    lines = pathlib.Path("imports").read_text().splitlines()
-    pids = [line.split()[1] for line in lines if line.startswith("harmless")]
-    return len(pids) > 2 and ") S " in pathlib.Path(f"/proc/{pids[2]}/stat").read_text()
-
-# The program takes the place of a trainer and its adapter, whose imports would take long.
-frames = (frame.f_locals for frame, _ in traceback.walk_stack(sys._getframe()))
-job = next(variables["job"] for variables in frames if "trainers" in variables)
-job.protect(weights=(weights := torch.zeros(1)))
-for step in range(job.step, 7):
-    wait_at_gate(lambda: step != 3 or is_successor_idle())
-    weights += 1
-    job.commit()
-"""
-
-
-def test_the_new_processes_of_a_program_have_the_imports_without_side_effects(launch, launcher):
-    install(launcher.base, **WITH_SIDE_EFFECTS, harmless=HARMLESS)
-    script = launcher.script(PROGRAM, "site-packages/train.py")
-    options, names = ("--adapt", "--inject=kill:rank=1,step=5"), (*WITH_SIDE_EFFECTS, "harmless")
-    run = launch(*options, script=script, arguments=names, num_ranks=2).wait()
-    assert run.code == 0 and run.generations == 2, run.text()
-    assert re.findall("ahead: (.*)", run.stdout) == ["[]"] * 2 + ["['harmless']"] * 2, run.text()
