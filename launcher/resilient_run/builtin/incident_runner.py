@@ -9,6 +9,7 @@ leaves the delivery to a process in the background.
 """
 
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 MAX_SHOWN_BYTES = 200
+_POLL_S = 0.1
 
 
 def _time_out(signum: int, frame: object) -> NoReturn:
@@ -36,8 +38,15 @@ def main(timeout_s: float, command: list[str]) -> str:
     errors = b""
     try:
         signal.setitimer(signal.ITIMER_REAL, timeout_s)
-        while more := os.read(process.stderr.fileno(), 1 << 16):
-            errors = (errors + more)[-MAX_SHOWN_BYTES:]
+        # A process in the background may keep the pipe open after the command has ended.
+        while True:
+            has_ended = process.poll() is not None
+            if select.select([process.stderr], [], [], 0 if has_ended else _POLL_S)[0]:
+                if not (more := os.read(process.stderr.fileno(), 1 << 16)):
+                    break
+                errors = (errors + more)[-MAX_SHOWN_BYTES:]
+            if has_ended:
+                break
         code = process.wait()
         signal.alarm(0)
     except TimeoutError:

@@ -10,7 +10,6 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 
 from msgspec import Struct
 
@@ -21,7 +20,7 @@ from resilient_run.core.threads import in_thread
 from resilient_run.options import Options
 
 QUESTION = "save"
-POLL_S, TIMEOUT_S = 0.25, 30.0
+POLL_S, TIMEOUT_S, LISTING_TIMEOUT_S = 0.25, 30.0, 300.0
 
 
 class SaveProgress(Struct, frozen=True):
@@ -100,7 +99,12 @@ class SaveRequests:
         step, ended = step or reading.step, self.ended
         has_ended = bool(ended and ended.generation == reading.generation and ended.step >= step)
         may_be_there = has_ended or (self._newest() or 0) >= step  # a bucket charges for listings
-        if may_be_there and (name := await asyncio.wrap_future(in_thread(self._complete, step))):
+        try:
+            name = await asyncio.wrap_future(in_thread(self._find, step)) if may_be_there else ""
+        except (OSError, subprocess.SubprocessError) as error:
+            why = type(error).__name__
+            return SaveProgress(step, problem=f"the checkpoints could not be listed ({why})")
+        if name:
             return SaveProgress(step, name)
         if has_ended:
             where = f"the output of resilient-run on node {self._options.node} says why"
@@ -109,15 +113,12 @@ class SaveRequests:
             process.send(SaveWanted(reading.generation, step))
         return SaveProgress(step)
 
-    def _complete(self, step: int) -> str:
+    def _find(self, step: int) -> str:
         """Return the name of the newest complete checkpoint from this step on, or ""."""
         finder = [sys.executable, "-m", "resilient_run.ext.storage.finder"]
-        with suppress(OSError, subprocess.TimeoutExpired):
-            return subprocess.run(
-                [*finder, str(self._place), str(step)],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                timeout=TIMEOUT_S,
-            ).stdout.strip()
-        return ""
+        return subprocess.check_output(
+            [*finder, str(self._place), str(step)],
+            stdin=subprocess.DEVNULL,
+            text=True,
+            timeout=LISTING_TIMEOUT_S,
+        ).strip()

@@ -204,7 +204,7 @@ def test_a_command_that_hangs_is_killed_with_its_children(tmp_path):
 
 def test_a_delivery_in_the_background_goes_on(tmp_path):
     os.mkfifo(gate := tmp_path / "gate")
-    command = "sh", "-c", '(cat "$0" && touch "$0.sent") 2>&- &', str(gate)
+    command = "sh", "-c", '(cat "$0" && touch "$0.sent") &', str(gate)
     assert run_once(1e6, *command) == ""
     gate.write_text("")
     wait_until((tmp_path / "gate.sent").exists, "the delivery")
