@@ -13,21 +13,16 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from contextlib import suppress
-from typing import NoReturn
 
 MAX_SHOWN_BYTES = 200
-_POLL_S = 0.1
-
-
-def _time_out(signum: int, frame: object) -> NoReturn:
-    raise TimeoutError
+_POLL_S = 0.05
 
 
 def main(timeout_s: float, command: list[str]) -> str:
     """Return the end of a sentence that begins with the command, or "" if it has succeeded."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the exit code is lost
-    signal.signal(signal.SIGALRM, _time_out)
     try:
         process = subprocess.Popen(
             command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, process_group=0
@@ -35,24 +30,15 @@ def main(timeout_s: float, command: list[str]) -> str:
     except OSError as error:
         return f"cannot be started: {error.strerror}"
     assert process.stderr is not None
-    errors = b""
-    try:
-        signal.setitimer(signal.ITIMER_REAL, timeout_s)
-        # A process in the background may keep the pipe open after the command has ended.
-        while True:
-            has_ended = process.poll() is not None
-            if select.select([process.stderr], [], [], 0 if has_ended else _POLL_S)[0]:
-                if not (more := os.read(process.stderr.fileno(), 1 << 16)):
-                    break
-                errors = (errors + more)[-MAX_SHOWN_BYTES:]
-            if has_ended:
-                break
-        code = process.wait()
-        signal.alarm(0)
-    except TimeoutError:
-        with suppress(OSError):
-            os.killpg(process.pid, signal.SIGKILL)
-        return f"has not ended within {timeout_s:g} s, and was killed"
+    errors, code, pipes, due_s = b"", None, [process.stderr], time.monotonic() + timeout_s
+    while code is None:  # a process in the background may keep the pipe open after this
+        if (code := process.poll()) is None and time.monotonic() > due_s:
+            with suppress(OSError):
+                os.killpg(process.pid, signal.SIGKILL)
+            return f"has not ended within {timeout_s:g} s, and was killed"
+        if select.select(pipes, [], [], _POLL_S if code is None else 0)[0]:
+            more = os.read(process.stderr.fileno(), 1 << 16)
+            errors, pipes = (errors + more)[-MAX_SHOWN_BYTES:], pipes if more else []
     if not code:
         return ""
     how = f"has ended with exit code {code}" if code > 0 else f"was killed by signal {-code}"
