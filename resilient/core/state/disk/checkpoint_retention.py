@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from resilient.core.places import Location, Place, place_of
-from resilient.core.protocol.storage import checkpoint_name
+from resilient.core.protocol.storage import FILE_JOURNAL, checkpoint_name
 from resilient.core.state.disk.checkpoint_catalog import (
     KEEP,
     SET_ASIDE,
@@ -34,6 +34,7 @@ from resilient.errors import CheckpointError, UnsupportedFormat
 
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
 _NEXT_STEP = re.compile(r"\.after-step-(\d{8,})")  # see `next_step_name`
+_SEGMENT = re.compile(r"before-(\d+)-.*")  # see files/backup.py
 _REMOVING = ".removing-"
 
 _MAX_NUM_IDLE, _NUM_SAMPLED = 8, 4
@@ -92,6 +93,8 @@ def prune(directory: Location, keep: int, keep_every: int = 0) -> None:
             superseded = list(filter(is_superseded, folders_of(step)))
             for folder in superseded:
                 _remove_unless_kept(folder)
+            if superseded and step == steps[-1]:  # while the oldest one stays, all segments do
+                _remove_segments(place_of(directory) / FILE_JOURNAL, step)
             return bool(superseded)
         return False
 
@@ -103,6 +106,12 @@ def prune(directory: Location, keep: int, keep_every: int = 0) -> None:
     left = {folder.step for folder in folders_in(directory)}
     steps = [step for step in steps if step in left]
     sweep([step for step in steps[keep:] if not keep_every or step % keep_every], remove_superseded)
+
+
+def _remove_segments(backup: Place, step: int) -> None:
+    """Remove the part of the backup of the script's files that only has steps before this one."""
+    matches = filter(None, map(_SEGMENT.fullmatch, backup.names()))
+    backup.remove(*(match[0] for match in matches if int(match[1]) <= step))
 
 
 def remove_replaced(directory: Location, step: int) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from resilient.core.places import DiskPlace, place_of
 from resilient.core.protocol.model import ResumeKind, ResumePoint
-from resilient.core.protocol.storage import CheckpointOptions
+from resilient.core.protocol.storage import FILE_JOURNAL, CheckpointOptions
 from resilient.core.state.copies.file_names import tensors_name
 from resilient.core.state.disk import (
     checkpoint_catalog,
@@ -48,6 +48,16 @@ def test_a_checkpoint_stays_under_the_rule_by_which_it_was_written(place):
     assert steps_in(place) == [32, 31, 30, 20, 10], "this start wants two, although 31 needs one"
     save(place, 40, keep=1)
     assert steps_in(place) == [40, 32, 30, 20, 10] and len(place.names()) == 5
+
+
+def test_the_backup_of_the_script_s_files_keeps_what_a_kept_checkpoint_needs(place):
+    backup = place / FILE_JOURNAL
+    names = [f"before-{end}-at-1-rank-0" for end in (256, 512, 768, 1024, 1 << 62)]
+    for name in names:
+        backup.put(name, b"")
+    for step in 512, 700, 1100, 1200, 1300:
+        save(place, step, keep=1, keep_every=700)
+    assert steps_in(place) == [1300, 700] and set(backup.names()) == set(names[2:])
 
 
 def test_the_checkpoint_to_which_a_start_goes_back_is_never_removed(tmp_path):
