@@ -6,13 +6,14 @@ because a bucket cannot append.
 
 **An entry is stored before its operation begins,** as long as this takes no more than a small share
 of the rank's time. If a script uses its files more often, a thread stores the entries a little
-later. That thread does all writes, so a storage that hangs does not stop the training.
+later. That thread does all writes, so a storage that hangs or fails does not stop the training.
 """
 
 import re
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -23,11 +24,15 @@ from resilient.core.files.journal import Change, stamp_of
 from resilient.core.files.reads import Read
 from resilient.core.places import Place
 from resilient.core.protocol.model import Version
+from resilient.errors import CheckpointUnreadable
 
 _SEGMENT_STEPS = 256
 _MAX_SHARE, _MAX_WAIT_S, _MIN_WRITE_S = 0.005, 1.0, 0.0005
 """The share of the time that the writes may take, the time that they may take at once, and the
 least time that a write counts for, because it also costs the next node some."""
+_RETRY_S = 5.0
+_READ_WAIT_S, _NEEDED_READ_WAIT_S = 5.0, 240.0
+"""The longer wait ends before the rank counts as hanging, so that the storage gets the blame."""
 _MAX_CONTENT_BYTES, _MAX_SEGMENT_CONTENT_BYTES = 64 << 10, 256 << 10
 _ALWAYS = 1 << 62
 """The end of the segment with the changes that a recovery has found. Each later one reads it."""
@@ -53,7 +58,7 @@ class Backup:
     """Writes the segments of one rank in one generation.
 
     Args:
-        put: writes or replaces the segment with a name.
+        put: writes or replaces the segment with a name, or raises OSError.
         location: where the segments are, if they outlive the job.
     """
 
@@ -116,13 +121,20 @@ class Backup:
         while segments := self._take_due():
             began_s = time.monotonic()
             for end, data in segments.items():
-                self._put(f"before-{end}-{self._suffix}", data)
+                self._write(f"before-{end}-{self._suffix}", data)
             took_s = min(max(time.monotonic() - began_s, _MIN_WRITE_S), _MAX_WAIT_S)
             with self._changed:
                 earliest_s = began_s - _MAX_WAIT_S / _MAX_SHARE
                 self._due_s = max(self._due_s, earliest_s) + took_s / _MAX_SHARE
                 self._is_writing = False
                 self._changed.notify_all()
+
+    def _write(self, name: str, data: bytes) -> None:
+        while True:
+            with suppress(OSError):
+                self._put(name, data)
+                return
+            time.sleep(_RETRY_S)
 
     def _take_due(self) -> dict[int, bytes]:
         """Wait until it is time to write, and return the segments that have changed."""
@@ -131,6 +143,38 @@ class Backup:
             self._changed.wait_for(lambda: self._is_closed, self._due_s - time.monotonic())
             ends, self._unwritten, self._is_writing = self._unwritten, set(), True
             return {end: msgspec.msgpack.encode(self._segments[end]) for end in ends}
+
+
+def wait_for_backup(
+    place: Place, restored: Version, *, is_needed: bool, clears: bool = False
+) -> tuple[list[Change], list[LostRead]]:
+    """Call `read_backup` with a time limit. If that fails, return nothing, unless `is_needed`.
+
+    Args:
+        clears: a new training begins, so the content is that of another one.
+
+    Raises:
+        CheckpointUnreadable: the backup is needed, and the storage hangs or has failed.
+    """
+    found = Future[tuple[list[Change], list[LostRead]]]()
+
+    def read() -> None:
+        try:
+            if clears:
+                place.clear()
+            found.set_result(read_backup(place, restored))
+        except Exception as error:
+            found.set_exception(error)
+
+    threading.Thread(target=read, daemon=True).start()
+    try:
+        return found.result(_NEEDED_READ_WAIT_S if is_needed else _READ_WAIT_S)
+    except OSError as error:  # this includes the timeout
+        if not is_needed:
+            return [], []
+        cause = error.strerror or "no answer"
+        problem = f"{place}, which lists the files of the lost steps, cannot be read ({cause})"
+        raise CheckpointUnreadable(problem, step=restored.step) from error
 
 
 def read_backup(place: Place, restored: Version) -> tuple[list[Change], list[LostRead]]:

@@ -8,6 +8,7 @@ import enum
 import os
 import stat
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -126,6 +127,28 @@ class Journal:
         unfinished = self._log.with_suffix(".unfinished")
         unfinished.write_bytes(msgspec.json.Encoder().encode_lines(self._own.values()))
         unfinished.replace(self._log)
+
+
+class Attendance(NamedTuple):
+    """The last generation whose steps are in the journal of a node, and its number of nodes."""
+
+    generation: int = -1
+    num_nodes: int = 0
+
+    @classmethod
+    def read(cls, directory: Path) -> Attendance:
+        with suppress(OSError, msgspec.MsgspecError):
+            return msgspec.json.decode((directory / "attendance").read_bytes(), type=cls)
+        return cls()
+
+    def write(self, directory: Path) -> None:
+        with suppress(OSError):
+            (directory / "attendance").write_bytes(msgspec.json.encode(self))
+
+
+def has_all_journals(nodes: Sequence[Attendance]) -> bool:
+    """Return whether these are the nodes that have made the last steps, no more and no fewer."""
+    return len(set(nodes)) == 1 and nodes[0].num_nodes == len(nodes)
 
 
 def _apply(change: Change, changes: dict[str, Change]) -> None:

@@ -1,18 +1,16 @@
 """Connects the tracker of the script's files (core/files) with the steps and the other ranks."""
 
 import sys
-import threading
-from concurrent.futures import Future
-from contextlib import suppress
 from pathlib import Path
 from types import GenericAlias
+from typing import NamedTuple
 
 import torch.distributed as dist
 
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.files import notes
-from resilient.core.files.backup import Backup, LostRead, read_backup
-from resilient.core.files.journal import Change, Stamp
+from resilient.core.files.backup import Backup, LostRead, wait_for_backup
+from resilient.core.files.journal import Attendance, Change, Stamp, has_all_journals
 from resilient.core.files.known import Difference, KnownFiles
 from resilient.core.files.operations import notify
 from resilient.core.files.tracker import FileTracker
@@ -30,8 +28,10 @@ from resilient.core.state.gather import gather_merged
 from resilient.core.torch_private.process_groups import backend_of
 from resilient.errors import ConfigError
 
-_STORAGE_WAIT_S = 5.0
-"""How long a recovery from memory waits for the backup in a checkpoint directory that hangs."""
+
+class _Node(NamedTuple):
+    first_rank: int  # `_of_all` would merge equal items
+    attendance: Attendance
 
 
 class ScriptFiles(CallExtension):
@@ -43,11 +43,15 @@ class ScriptFiles(CallExtension):
         self._context, self._place, self._steps, self._epochs = context, place, steps, epochs
         self._tracker: FileTracker | None = None
 
+    @property
+    def _directory(self) -> Path:
+        return Path(self._context.node_directory, f"files-{startup.read_settings().job_number}")
+
     def begin_call(self) -> None:
-        context, place = self._context, self._place
+        place = self._place
         self._tracker = tracker = FileTracker(
             self,
-            Path(context.node_directory, f"files-{startup.read_settings().job_number}"),
+            self._directory,
             generation=place.generation,
             rank=place.rank,
             local_rank=place.local_rank,
@@ -59,7 +63,8 @@ class ScriptFiles(CallExtension):
         if (tracker := self._tracker) is None:
             return
         restored = Version(self._context.step, self._context.protected.live.num_sections)
-        backed_up, lost_reads = self._open_backup(tracker, restored)
+        nodes = self._attendances()
+        backed_up, lost_reads = self._open_backup(tracker, restored, nodes)
         changes = tracker.go_back(restored, backed_up) if self._place.local_rank == 0 else []
         changes = sorted(self._of_all(changes, Change), key=lambda change: change.time_ns)
         rank_state = self._context.protected.rank_state
@@ -68,6 +73,8 @@ class ScriptFiles(CallExtension):
         if self._place.generation or restored.step:
             lost_reads = self._of_all(lost_reads, LostRead)
         tracker.begin_steps(restored, changes, differences, lost_reads)
+        if self._place.local_rank == 0:
+            Attendance(self._place.generation, len(nodes)).write(self._directory)
         rank_state.before_record.append(lambda: setattr(rank_state, "files", tracker.record()))
         memory, wishes = self._context.protected.memory, self._steps.checkpoints.wishes
         wishes.append(lambda: tracker.wanted_step > memory.step and memory.is_on)
@@ -85,8 +92,14 @@ class ScriptFiles(CallExtension):
         if self._tracker is not None and self._place.local_rank == 0:
             self._tracker.check_end()
 
+    def _attendances(self) -> list[Attendance]:
+        """Return that of each node. Collective."""
+        place = self._place
+        own = [] if place.local_rank else [_Node(place.rank, Attendance.read(self._directory))]
+        return [node.attendance for node in self._of_all(own, _Node)]
+
     def _open_backup(
-        self, tracker: FileTracker, restored: Version
+        self, tracker: FileTracker, restored: Version, nodes: list[Attendance]
     ) -> tuple[list[Change], list[LostRead]]:
         """Let the tracker write its backup. Return the content, if this rank has to read it."""
         protected, own, settings = self._context.protected, self._place, startup.read_settings()
@@ -103,23 +116,12 @@ class ScriptFiles(CallExtension):
                 tracker.backup = Backup(
                     lambda name, data: sender.send_file(f"{folder}/{name}", data), own.rank
                 )
-        found = Future[tuple[list[Change], list[LostRead]]]()
-
-        def read() -> None:
-            try:
-                if not (own.generation or restored.step):
-                    place.clear()  # a new training begins
-                found.set_result(read_backup(place, restored))
-            except Exception as error:
-                found.set_exception(error)
-
-        if is_reader:
-            threading.Thread(target=read, daemon=True).start()
-            if own.resume_point.kind is ResumeKind.DURABLE:
-                return found.result()
-            with suppress(OSError):  # this includes the timeout
-                return found.result(_STORAGE_WAIT_S)
-        return [], []
+        if not is_reader:
+            return [], []
+        if not (own.generation or restored.step):
+            return wait_for_backup(place, restored, is_needed=False, clears=True)
+        is_needed = own.resume_point.kind is ResumeKind.DURABLE or not has_all_journals(nodes)
+        return wait_for_backup(place, restored, is_needed=is_needed)
 
     def _differences(self, known: KnownFiles) -> list[Difference]:
         """Return the files that no rank has known in their present state. Collective."""

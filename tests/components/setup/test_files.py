@@ -1,5 +1,6 @@
 """Steps that run again find the script's files as they did the first time, or are refused."""
 
+import errno
 import json
 import os
 import pickle
@@ -23,7 +24,8 @@ from resilient.core.files.operations import notify
 from resilient.core.files.tracker import ROUTINE_STEPS, SET_UP, FileTracker
 from resilient.core.places import DiskPlace
 from resilient.core.protocol.model import Version
-from resilient.errors import ConfigError
+from resilient.core.transient_errors import transient_cause_of
+from resilient.errors import CheckpointUnreadable, ConfigError
 from tests.support.waiting import ENDLESS_S, wait_until
 
 
@@ -340,6 +342,52 @@ def test_a_backup_that_hangs_does_not_stop_the_steps(monkeypatch):
     is_back.set()
     writer.close()
     wait_until(lambda: len(written) == 4, "all segments", lambda: list(written))
+
+
+def test_a_write_of_the_backup_that_fails_is_repeated(monkeypatch):
+    def put(name: str, data: bytes) -> None:
+        attempts.append((name, data))
+        if len(attempts) < 3:
+            raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(backup, "_RETRY_S", 0.001)
+    attempts: list[tuple[str, bytes]] = []
+    writer = backup.Backup(put, 0)
+    writer.add_changes([journal.Change("best", journal.Kind.WRITTEN, Version(0))])
+    writer.close()
+    wait_until(lambda: len(attempts) == 3, "the third attempt", lambda: attempts)
+    assert len(set(attempts)) == 1
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_backup_that_cannot_be_read_is_an_outage_only_if_it_is_needed(monkeypatch, hangs):
+    class BrokenPlace(DiskPlace):
+        def names(self) -> list[str]:
+            is_over.wait(ENDLESS_S if hangs else 0)
+            raise OSError(errno.EIO, "Input/output error")
+
+    for name in "_READ_WAIT_S", "_NEEDED_READ_WAIT_S":
+        monkeypatch.setattr(backup, name, 0.001 if hangs else ENDLESS_S)
+    place, is_over = BrokenPlace("/backup"), threading.Event()
+    assert backup.wait_for_backup(place, Version(5), is_needed=False) == ([], [])
+    with pytest.raises(CheckpointUnreadable, match=r"/backup.*cannot be read") as raised:
+        backup.wait_for_backup(place, Version(5), is_needed=True)
+    is_over.set()
+    assert transient_cause_of(raised.value)
+
+
+def test_only_the_nodes_of_the_last_steps_have_all_journals(tmp_path):
+    def begin(generation: int, names: str) -> bool:
+        nodes = [journal.Attendance.read(tmp_path / name) for name in names]
+        for name in names:
+            (tmp_path / name).mkdir(exist_ok=True)
+            journal.Attendance(generation, len(names)).write(tmp_path / name)
+        return journal.has_all_journals(nodes)
+
+    # A node is replaced, the old one returns, one is lost, and one is added.
+    plans = "ab", "ba", "ac", "ab", "ab", "a", "a", "ad"
+    found = [begin(*plan) for plan in enumerate(plans)]
+    assert found == [False, True, False, False, True, False, True, False]
 
 
 @pytest.mark.parametrize(

@@ -103,11 +103,16 @@ class DiskSaver:
     def write_next_step(self, step: int, data: bytes) -> None:
         """Put what the records of a checkpoint lack of their `next_step` into a file beside it.
         The training does not wait for the storage, and can do without this file."""
-        threading.Thread(target=self.put, args=(next_step_name(step), data), daemon=True).start()
+
+        def write() -> None:
+            with suppress(OSError):  # the checkpoints report a storage that fails
+                self.put(next_step_name(step), data)
+
+        threading.Thread(target=write, daemon=True).start()
 
     def put(self, name: str, data: bytes) -> None:
-        """Write a small file beside the checkpoints, which report a storage that fails."""
-        with suppress(OSError, ConfigError):
+        """Write a small file beside the checkpoints. Raises OSError."""
+        with suppress(ConfigError):  # another job has the directory, and rank 0 ends this one
             fence.check(self.directory, self.start_id)
             place_of(self.directory).put(name, data, is_durable=False)
 
