@@ -38,7 +38,7 @@ class Baseline[K]:
         self.follow(holders)
         self.first = self.read()
         self._list_first()
-        self._names = list(map(tuple, self._read_tables()))
+        self._names: list[tuple[str, ...]] = list(map(tuple, self._read_tables()))
 
     def follow(self, holders: Mapping[K, Any]) -> None:
         """Compare these holders from now on. Call this also after a change of `first`."""
@@ -47,7 +47,7 @@ class Baseline[K]:
         plain = {key: one for key, one in holders.items() if _is_plain(one)}
         others = {key: one for key, one in holders.items() if key not in dicts and key not in plain}
         self._kinds, self._order = (dicts, plain, others), [*dicts, *plain, *others]
-        self._names: list[tuple[str, ...]] = [()] * len(holders)
+        self._names = [()] * len(holders)
         self.first = {key: value for key, value in self.first.items() if key[0] in holders}
         self.changed = {key: None for key in self.changed if key[0] in holders}
         self._list_first()

@@ -201,8 +201,8 @@ class ModuleAttributes(Attributes):
             self._trained = {k: flag for k, flag in now if flag != self._first_trained.get(k)}
             self._seen_trained = seen
         if (names := [*chain.from_iterable(self._tables.values())]) != self._seen_names:
-            now, first = self._read_order().items(), self._first_order
-            self._order = {k: new for k, new in now if _is_permutation(first.get(k, new), new)}
+            orders, first = self._read_order().items(), self._first_order
+            self._order = {k: new for k, new in orders if _is_permutation(first.get(k, new), new)}
             self._seen_names = names
         fields = super().read() | {key: metric.read() for key, metric in self.metrics.items()}
         further = {"requires_grad": self._trained, _ORDER: self._order}

@@ -75,7 +75,8 @@ class Views:
 
     def convert[T](self, convert: Callable[[Seen], T]) -> T:
         """Return the result of a conversion. It runs again if it has met shared memory."""
-        result = convert(seen := {})
+        seen: Seen = {}
+        result = convert(seen)
         try:
             self.places = self._find(seen)
             return convert({}) if self.places else result
