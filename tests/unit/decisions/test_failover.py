@@ -357,10 +357,10 @@ def unmodified_script(max_restarts: int) -> Job:
     return job
 
 
-@pytest.mark.parametrize("max_restarts", [0, 1])
+@pytest.mark.parametrize(("max_restarts", "step_s"), [(0, 0.5), (1, 0.5), (0, 0.0)])
 @pytest.mark.parametrize("has_failed", [False, True])
 @pytest.mark.parametrize("returns", [False, True])
-def test_an_unmodified_script_ends_with_its_leader(max_restarts, has_failed, returns) -> None:
+def test_an_unmodified_script_ends_with_its_leader(max_restarts, step_s, has_failed, returns):
     job = unmodified_script(max_restarts)
     job.state = None
     job.gone("n0")
@@ -372,11 +372,12 @@ def test_an_unmodified_script_ends_with_its_leader(max_restarts, has_failed, ret
     if returns:
         job.joined("n0")
     job.joined("n2")
-    job.joined("n1", *["w1@n1/0:starting"] * (not has_failed))
+    inventory = job.inventory("n1", *["w1@n1/0:starting"] * (not has_failed), managed=False)
+    job.report("n1", replace(inventory, usual_step_s=step_s))
     if not has_failed:
         assert job.core.phase is Phase.STOPPING and job.core.next_number == 2
         job.exited("w1@n1", -15)
-    if max_restarts:
+    if max_restarts or not step_s:  # a script that is still starting gets a further attempt
         assert job.core.root_cause.worker == parse_worker("w0")
         assert job.core.plan.generation == 1
         assert [member.worker.number for member in job.core.plan.members] == [2, 3]

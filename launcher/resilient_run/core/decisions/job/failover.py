@@ -204,6 +204,9 @@ def _resume_script(draft: DecisionDraft, announced: Announced, inputs: FailoverI
     same = {n for n in plan.nodes if n in here and incarnations.get(n) == here[n].incarnation}
     # Only the last leader knew which of the earlier restarts count for --max-restarts.
     draft.set(num_restarts=plan.generation, num_free_restarts=plan.generation)
+    # A script that is still starting may have a train function, which needs no --max-restarts.
+    if plan.nodes - same and not any(joined.usual_step_s for joined in inputs.inventories):
+        draft.set(num_free_restarts=plan.generation + 1)
     for node in sorted(same):
         on_node_joined(draft, here[node])
     for node in plan.nodes - same:
